@@ -1,4 +1,5 @@
-//! Tells the program which commit it is built from. Only this crate learns it, so a new commit rebuilds no other.
+//! Tells the program which commit it is built from. Only this crate learns it, so a new commit
+//! rebuilds no other.
 
 #![allow(
     clippy::disallowed_methods,

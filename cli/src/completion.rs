@@ -1,11 +1,13 @@
-//! Tab completion. `darner completion` prints a short script for a shell, which runs `darner complete` at each Tab.
+//! Tab completion. `darner completion` prints a short script for a shell, which runs
+//! `darner complete` at each Tab.
 //!
-//! `darner complete -- WORD...` takes the words after `darner` up to the cursor, and prints one line for each
-//! completion of the last word: the value, a tab, and a description. Exit status 10 tells the script to complete file
-//! names, which shells do better.
+//! `darner complete -- WORD...` takes the words after `darner` up to the cursor, and prints one
+//! line for each completion of the last word: the value, a tab, and a description. Exit status 10
+//! tells the script to complete file names, which shells do better.
 //!
-//! The scripts are not those of `clap_complete`: its bash script breaks at the `:` of a tag and the `=` of a label, and
-//! its zsh script ignores the first Tab when it is loaded from a package's file.
+//! The scripts are not those of `clap_complete`: its bash script breaks at the `:` of a tag and the
+//! `=` of a label, and its zsh script ignores the first Tab when it is loaded from a package's
+//! file.
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;

@@ -35,11 +35,12 @@ enum ConfigSubcommand {
 
 /// Check the settings of a command
 ///
-/// Reads the config file, the DARNER_ variables and the flags as that command does, and every file that it reads at
-/// its start: certificates, keys, tokens, and the data directory. Run it on the command's host, as the user that the
-/// command runs as. It starts and changes nothing, and reports all faults at once, with exit status 2.
-/// Without faults it prints each given setting as it was understood. An ambiguous value, a wrong credentials_file or
-/// [store] runtime_content, and a full disk do not stop a mirror: these are warnings, with exit status 0.
+/// Reads the config file, the DARNER_ variables and the flags as that command does, and every file
+/// that it reads at its start: certificates, keys, tokens, and the data directory. Run it on the
+/// command's host, as the user that the command runs as. It starts and changes nothing, and reports
+/// all faults at once, with exit status 2. Without faults it prints each given setting as it was
+/// understood. An ambiguous value, a wrong credentials_file or [store] runtime_content, and a full
+/// disk do not stop a mirror: these are warnings, with exit status 0.
 #[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
 #[derive(Debug, clap::Args)]
 struct Check {
@@ -123,7 +124,8 @@ impl ConfigCommand {
     }
 }
 
-/// The values that may not mean what the operator meant, and the files of credentials that cannot be used.
+/// The values that may not mean what the operator meant, and the files of credentials that cannot
+/// be used.
 pub(crate) fn warnings(command: ProcessCommand, checked: &CheckedSettings) -> Vec<String> {
     let is_node = matches!(command, ProcessCommand::Mirror | ProcessCommand::Up);
     let upstreams = checked.settings.upstreams.iter().filter(|_| is_node);
@@ -156,7 +158,8 @@ struct ListenError {
     source: io::Error,
 }
 
-/// What prevents a process of `command` from starting with `settings` on this host. Changes nothing.
+/// What prevents a process of `command` from starting with `settings` on this host. Changes
+/// nothing.
 pub(crate) fn start_faults(command: ProcessCommand, settings: &Settings) -> Vec<StartFault> {
     // All other checks of the data directory would fail for the same reason.
     if let Some(fault) = StartFault::of("data_dir", check_directory(&settings.data_dir)) {

@@ -1,9 +1,10 @@
-//! `darner demo`: a whole cluster on this machine, for a rollout and an outage, or until it is stopped. No root, no
-//! network, nothing left behind.
+//! `darner demo`: a whole cluster on this machine, for a rollout and an outage, or until it is
+//! stopped. No root, no network, nothing left behind.
 //!
-//! All parts are real: a small upstream registry, a manager, a scheduler, a seed and the mirrors. Each has its own data
-//! directory and ports, and they communicate over loopback. The client is the library `oci-client`. The upstream
-//! registry itself counts the upstream bytes that the table shows.
+//! All parts are real: a small upstream registry, a manager, a scheduler, a seed and the mirrors.
+//! Each has its own data directory and ports, and they communicate over loopback. The client is the
+//! library `oci-client`. The upstream registry itself counts the upstream bytes that the table
+//! shows.
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
@@ -47,7 +48,8 @@ const MAX_NODES: i64 = 16;
 const SIZES: std::ops::RangeInclusive<u64> = (1 << 20)..=(1 << 30);
 /// At a lower rate the demonstration lasts minutes.
 const MIN_RATE: u64 = 1_000_000;
-/// The maximum of upstream bytes over image bytes. More means that Darner broke its promise to read once.
+/// The maximum of upstream bytes over image bytes. More means that Darner broke its promise to read
+/// once.
 const MAX_RATIO: f64 = 1.05;
 /// A cluster that takes longer than this to find itself has failed.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,7 +72,8 @@ pub(crate) struct DemoArgs {
     /// Bytes per second that each node sends to others; 0 for no limit
     #[arg(long, value_name = "BYTES", default_value = "100MB", default_value_if("keep", "true", "4MB"), value_parser = parse_rate)]
     link_rate: u64,
-    /// Keep the cluster and its console running, and roll out new versions until Ctrl-C. The two rates then default to 3MB and 4MB
+    /// Keep the cluster and its console running, and roll out new versions until Ctrl-C. The two
+    /// rates then default to 3MB and 4MB
     #[arg(long)]
     keep: bool,
     /// Show the log of every process

@@ -1,5 +1,5 @@
-//! `darner doctor`: checks everything that a mirror on this host needs, and changes nothing. Each line is a finding;
-//! problems come with their cause and a fix.
+//! `darner doctor`: checks everything that a mirror on this host needs, and changes nothing. Each
+//! line is a finding; problems come with their cause and a fix.
 //!
 //! ```text
 //! doctor --> mirror      the running mirror, its settings and its view of registries
@@ -92,7 +92,8 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
         output::say_lines(format_args!("{fault}"));
         ExitCode::from(output::USAGE)
     };
-    // After `darner join` no file has the settings that a mirror needs. Those of `darner up` are enough to find it.
+    // After `darner join` no file has the settings that a mirror needs. Those of `darner up` are
+    // enough to find it.
     let (checked, fault) = match load(command) {
         Ok(checked) => (checked, None),
         Err(fault) => match load(ProcessCommand::Up) {
@@ -235,7 +236,8 @@ impl Doctor {
         let mut findings = Vec::new();
         for image in &images {
             let subject = image.to_string();
-            // The mirror would count the request as a failed pull, although no client may need that registry.
+            // The mirror would count the request as a failed pull, although no client may need that
+            // registry.
             if self.image.is_empty() && unreachable.contains(&image.repository.registry) {
                 let found = "not tried, since its registry cannot be reached";
                 findings.push(Finding::warning("round-trip", subject, found).fix(NAME_AN_IMAGE));

@@ -1,7 +1,7 @@
 //! `darner fast-unpack`: runs [`darner_fast_unpack`] without a network.
 //!
-//! If the mirror is not a systemd service, run `darner fast-unpack --socket FILE` as root, and set `[runtimes] fast_unpack` to the same
-//! path. `--docker` also unpacks for Docker.
+//! If the mirror is not a systemd service, run `darner fast-unpack --socket FILE` as root, and set
+//! `[runtimes] fast_unpack` to the same path. `--docker` also unpacks for Docker.
 
 mod liveness;
 

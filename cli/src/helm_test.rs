@@ -1,5 +1,5 @@
-//! `darner helm-test`: the containers of the chart's test that do not pull. Helm waits only for pods and jobs, so one pod
-//! waits for the DaemonSet that runs `darner verify` on every node.
+//! `darner helm-test`: the containers of the chart's test that do not pull. Helm waits only for
+//! pods and jobs, so one pod waits for the DaemonSet that runs `darner verify` on every node.
 
 use std::process::ExitCode;
 use std::time::Duration;

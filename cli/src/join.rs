@@ -1,5 +1,5 @@
-//! `darner join`: runs the role of a join token, without a config file. The certificate stays in the data directory, so
-//! the same command starts the process again after the token has expired.
+//! `darner join`: runs the role of a join token, without a config file. The certificate stays in
+//! the data directory, so the same command starts the process again after the token has expired.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -23,8 +23,8 @@ const JOINED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct JoinArgs {
     /// The manager, such as https://10.0.0.2:7423
     manager: String,
-    /// From the console or `darner token join create`; it decides the role [default: read from standard input, which
-    /// keeps it out of the process list]
+    /// From the console or `darner token join create`; it decides the role [default: read from
+    /// standard input, which keeps it out of the process list]
     token: Option<JoinToken>,
     /// Leave it running as a systemd service, with the data of an earlier run; needs root
     #[arg(long, conflicts_with = "config")]

@@ -1,5 +1,5 @@
-//! `darner leave`: takes this host out of the cluster's count. It uses the node's certificate, so that packages and
-//! shutdown scripts need no login.
+//! `darner leave`: takes this host out of the cluster's count. It uses the node's certificate, so
+//! that packages and shutdown scripts need no login.
 
 use std::process::ExitCode;
 use std::time::Duration;

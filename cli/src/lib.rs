@@ -98,12 +98,14 @@ enum DarnerCommand {
     Setup(Box<setup::SetupArgs>),
     /// Undo `darner setup`
     ///
-    /// Imported images stay in the mirror's data directory, but this host's runtimes can no longer pull them.
+    /// Imported images stay in the mirror's data directory, but this host's runtimes can no longer
+    /// pull them.
     Teardown(setup::TeardownArgs),
     /// Have this host's container runtime pull for `darner preheat --unpack`
     #[command(hide = true)]
     Unpacker(pre_pull_unpacker::UnpackerArgs),
-    /// Unpack layers for containerd while they download; the chart or `darner setup --fast-unpack` starts this
+    /// Unpack layers for containerd while they download; the chart or `darner setup --fast-unpack`
+    /// starts this
     #[command(hide = true)]
     FastUnpack(fast_unpack::FastUnpackArgs),
     /// Find out why pulls on this host fail or bypass the mirror
@@ -128,8 +130,8 @@ enum DarnerCommand {
     Manual(manual::Manual),
 }
 
-/// Raises the limit on open files: each connection and open blob needs one. The default of about a thousand protects
-/// programs that use `select`, which Darner does not.
+/// Raises the limit on open files: each connection and open blob needs one. The default of about a
+/// thousand protects programs that use `select`, which Darner does not.
 fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
@@ -147,7 +149,8 @@ fn raise_file_limit() {
 /// More than all that listeners and stores ever hold open.
 const MAX_FILES: u64 = 1 << 18;
 
-/// Each worker thread keeps memory of its own. Eight can encrypt 50 Gbit/s, and other threads write to the disk.
+/// Each worker thread keeps memory of its own. Eight can encrypt 50 Gbit/s, and other threads write
+/// to the disk.
 const MAX_WORKER_THREADS: usize = 8;
 
 /// What tokio would choose, up to the limit.
@@ -163,7 +166,8 @@ pub fn main() -> ExitCode {
     darner_service::version::set_commit(env!("DARNER_COMMIT"));
     let parsed = Cli::from_arg_matches_mut(&mut grammar::parse(std::env::args_os().collect()));
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
-    // With pages of 2 MiB an idle process holds a third more memory, mostly unused. Simulations use all of theirs.
+    // With pages of 2 MiB an idle process holds a third more memory, mostly unused. Simulations use
+    // all of theirs.
     if !matches!(command, DarnerCommand::Simulate(_)) {
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
@@ -180,7 +184,8 @@ pub fn main() -> ExitCode {
     // Fails only if a provider is installed already, which cannot happen here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let mut runtime = match command {
-        // Their transfers all run in one task. Connections on other threads would have to wake that task for each chunk.
+        // Their transfers all run in one task. Connections on other threads would have to wake that
+        // task for each chunk.
         DarnerCommand::Get(_) | DarnerCommand::Api(darner_cli_admin::ClusterCommand::Import(_)) => {
             tokio::runtime::Builder::new_current_thread()
         }
@@ -200,14 +205,15 @@ pub fn main() -> ExitCode {
         }
     };
     let status = runtime.block_on(run(command));
-    // Graceful shutdown is done, and the threads end with the process. Joining them would wait for one that hangs in a system
-    // call. Detaching one while it ends can crash: glibc's `pthread_detach` then reads a stack that is unmapped (its bug 19951).
+    // Graceful shutdown is done, and the threads end with the process. Joining them would wait for
+    // one that hangs in a system call. Detaching one while it ends can crash: glibc's
+    // `pthread_detach` then reads a stack that is unmapped (its bug 19951).
     std::mem::forget(runtime);
     status
 }
 
-/// Runs a command. The future is boxed, because the runtime would otherwise have a copy of each command's code for
-/// every way that it can block on one.
+/// Runs a command. The future is boxed, because the runtime would otherwise have a copy of each
+/// command's code for every way that it can block on one.
 fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     Box::pin(async {
         match command {

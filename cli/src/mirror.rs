@@ -1,5 +1,5 @@
-//! `darner mirror`: a node's mirror, or a seed by `[mirror] role`. With `[gossip] enabled` a scheduler
-//! runs beside it.
+//! `darner mirror`: a node's mirror, or a seed by `[mirror] role`. With `[gossip] enabled` a
+//! scheduler runs beside it.
 
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -1,13 +1,15 @@
 //! `darner unpacker`: has the host's container runtime pull the images that its mirror names.
 //!
-//! A runtime's socket is as good as root, so the mirror never gets it. This process listens on no network, and a request
-//! is only the name of an image ([`darner_service::pre_pull_unpacker`]).
+//! A runtime's socket is as good as root, so the mirror never gets it. This process listens on no
+//! network, and a request is only the name of an image ([`darner_service::pre_pull_unpacker`]).
 //!
-//! It pulls one image at a time, and gives each an hour. Such pulls can fill the disk, and replace a local tag. A rootless
-//! runtime needs an unpacker that runs as its user, with a `--socket` that the mirror has as `[runtimes] unpacker`. A
-//! mirror without an unpacker fails its part of the job; a seed does so only if the job has nothing but seeds.
+//! It pulls one image at a time, and gives each an hour. Such pulls can fill the disk, and replace
+//! a local tag. A rootless runtime needs an unpacker that runs as its user, with a `--socket` that
+//! the mirror has as `[runtimes] unpacker`. A mirror without an unpacker fails its part of the job;
+//! a seed does so only if the job has nothing but seeds.
 //!
-//! For a containerd namespace other than `default`, end the unit's `OPTIONS` with `-- ctr --namespace NAME`.
+//! For a containerd namespace other than `default`, end the unit's `OPTIONS` with
+//! `-- ctr --namespace NAME`.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The lifecycle that all roles share: settings, logging, the admin listener, readiness and graceful shutdown.
+//! The lifecycle that all roles share: settings, logging, the admin listener, readiness and
+//! graceful shutdown.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -44,8 +45,8 @@ pub(crate) struct RoleArgs {
     /// Config file (TOML)
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where all state is kept [default: ~/.local/state/darner; /var/lib/darner for a role that root
-    /// runs by itself]
+    /// Where all state is kept [default: ~/.local/state/darner; /var/lib/darner for a role that
+    /// root runs by itself]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
     /// Log filter, such as info or info,darner_mirror=debug
@@ -76,7 +77,8 @@ impl RoleArgs {
         (self.data_dir.map(PathBuf::from), self.set)
     }
 
-    /// On a terminal, narrows the default log to warnings and pulls, so that the summary of the start stands out.
+    /// On a terminal, narrows the default log to warnings and pulls, so that the summary of the
+    /// start stands out.
     pub(crate) fn brief_log(&self) -> impl Fn(&LogSettings) -> LogSettings + use<> {
         let applies = self.log.is_none() && io::IsTerminal::is_terminal(&io::stderr());
         move |log| {
@@ -118,8 +120,8 @@ pub(crate) struct RoleProcess {
 }
 
 impl RoleProcess {
-    /// Reads the settings and starts the log with `start_log`. On failure, prints the error and returns the exit
-    /// status.
+    /// Reads the settings and starts the log with `start_log`. On failure, prints the error and
+    /// returns the exit status.
     pub(crate) fn new(
         command: config::ProcessCommand,
         args: RoleArgs,
@@ -163,8 +165,8 @@ impl RoleProcess {
         })
     }
 
-    /// Starts the role with `start`, serves until a signal, and returns the exit status. `when_ready` runs once the role
-    /// is ready, and need not end.
+    /// Starts the role with `start`, serves until a signal, and returns the exit status.
+    /// `when_ready` runs once the role is ready, and need not end.
     pub(crate) async fn run(
         mut self,
         start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<NamedListenAddress>>,
@@ -217,8 +219,8 @@ impl RoleProcess {
         }
     }
 
-    /// Creates the data directory and locks it against a second process of the same command, which would corrupt this
-    /// one's state.
+    /// Creates the data directory and locks it against a second process of the same command, which
+    /// would corrupt this one's state.
     pub(crate) async fn lock_data_dir(&self) -> anyhow::Result<Option<File>> {
         let data_dir = &self.settings.data_dir;
         DirBuilder::new()
@@ -300,7 +302,8 @@ impl RoleProcess {
                 }
                 ExitCode::SUCCESS
             }
-            // Supervisors and wrappers may each send SIGTERM. That must not end a hand-over of imported images.
+            // Supervisors and wrappers may each send SIGTERM. That must not end a hand-over of
+            // imported images.
             _ = signals.interrupt.recv() => {
                 tracing::warn!("stopped at once, at the second signal");
                 ExitCode::from(INTERRUPTED)

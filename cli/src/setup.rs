@@ -1,7 +1,8 @@
-//! `darner setup` and `darner teardown`: make the container runtimes of this host pull through a mirror,
-//! or stop them from doing so.
+//! `darner setup` and `darner teardown`: make the container runtimes of this host pull through a
+//! mirror, or stop them from doing so.
 //!
-//! [`darner_setup`] edits the files. This module has the command line, the output, and all requests to a mirror.
+//! [`darner_setup`] edits the files. This module has the command line, the output, and all requests
+//! to a mirror.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -45,47 +46,50 @@ pub(crate) struct SetupArgs {
     /// URL of the mirror [default: http://127.0.0.1:7420]
     #[arg(long, value_name = "URL", value_parser = mirror_url)]
     mirror: Option<String>,
-    /// Fail if the mirror has no CA certificate yet. Without this flag, runtimes then use plain HTTP
+    /// Fail if the mirror has no CA certificate yet. Without this flag, runtimes then use plain
+    /// HTTP
     #[arg(long)]
     tls: bool,
-    /// Use plain HTTP, although a program that takes the mirror's port would get the runtimes' credentials
+    /// Use plain HTTP, although a program that takes the mirror's port would get the runtimes'
+    /// credentials
     #[arg(long, conflicts_with_all = ["tls", "ca"])]
     no_tls: bool,
-    /// The CA certificate of the mirror [default: /var/lib/darner/registry-tls/authority.pem, or else that of the
-    /// running mirror]
+    /// The CA certificate of the mirror [default: /var/lib/darner/registry-tls/authority.pem, or
+    /// else that of the running mirror]
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// A registry to set up in addition to the defaults; may be repeated
     #[arg(long, value_name = "HOST", value_parser = registry)]
     registry: Vec<RegistryName>,
-    /// Like --registry, for one that shows every account the same image under a tag. Docker, Podman and CRI-O then let the
-    /// mirror resolve its tags, although they send it no credentials
+    /// Like --registry, for one that shows every account the same image under a tag. Docker, Podman
+    /// and CRI-O then let the mirror resolve its tags, although they send it no credentials
     #[arg(long, value_name = "HOST", value_parser = registry)]
     same_for_all: Vec<RegistryName>,
     /// Set up only the registries given with --registry
     #[arg(long)]
     only: bool,
-    /// Give Docker, Podman and CRI-O held tags in an outage too. The mirror cannot see their images, so a held tag may replace a
-    /// newer image
+    /// Give Docker, Podman and CRI-O held tags in an outage too. The mirror cannot see their
+    /// images, so a held tag may replace a newer image
     #[arg(long)]
     held_tags: bool,
-    /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same hosts;
-    /// `darner teardown` removes it again
+    /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same
+    /// hosts; `darner teardown` removes it again
     #[arg(long)]
     adopt: bool,
     /// Make containerd remove each layer once it is unpacked, so that only the mirror keeps a copy.
     /// Images can then no longer be exported from containerd
     #[arg(long)]
     discard_unpacked_layers: bool,
-    /// Start pods sooner: add a systemd service that unpacks layers for containerd while they download. It runs
-    /// as root, and acts on pulls by Kubernetes and crictl. If you name the runtime docker, it also acts on `docker pull`
+    /// Start pods sooner: add a systemd service that unpacks layers for containerd while they
+    /// download. It runs as root, and acts on pulls by Kubernetes and crictl. If you name the
+    /// runtime docker, it also acts on `docker pull`
     #[arg(long)]
     fast_unpack: bool,
     /// Do not make the mirror's systemd service read the layers that the runtime keeps
     #[arg(long)]
     no_runtime_content: bool,
-    /// Later runs keep the flags above. This drops one: a flag's name such as fast-unpack, a registry's name, or all; may be
-    /// repeated
+    /// Later runs keep the flags above. This drops one: a flag's name such as fast-unpack, a
+    /// registry's name, or all; may be repeated
     #[arg(long, value_name = "CHOICE", allow_hyphen_values = true)]
     forget: Vec<ForgottenChoice>,
     /// The image to pull through the mirror as a test [default: hello-world of Docker Hub, if that
@@ -205,7 +209,8 @@ impl SetupArgs {
         mut earlier: SetupChoices,
         session: &SetupRun,
     ) -> Result<SetupChoices, String> {
-        // Scripts repeat their command, so a name that is already forgotten is no error. A word is more likely a mistyped flag.
+        // Scripts repeat their command, so a name that is already forgotten is no error. A word is
+        // more likely a mistyped flag.
         let mut unknown = self.forget.iter().filter_map(|it| it.unknown_to(&earlier));
         if let Some(word) = unknown.find(|it| !it.as_str().contains(['.', ':'])) {
             return Err(format!(

@@ -1,7 +1,9 @@
-//! `--service` of `darner up` and `darner join`: leaves the role running under systemd, as the packages' unit `darner@ROLE`.
+//! `--service` of `darner up` and `darner join`: leaves the role running under systemd, as the
+//! packages' unit `darner@ROLE`.
 //!
-//! The command returns when the service is ready and has joined. It may be repeated, with other flags or a newer program.
-//! If the service does not get ready, the earlier settings are restored, and the service is not enabled.
+//! The command returns when the service is ready and has joined. It may be repeated, with other
+//! flags or a newer program. If the service does not get ready, the earlier settings are restored,
+//! and the service is not enabled.
 
 mod data;
 mod installation;

@@ -1,4 +1,5 @@
-//! `darner up`: manager, scheduler and one seed in a single process, on loopback unless `--listen` is given.
+//! `darner up`: manager, scheduler and one seed in a single process, on loopback unless `--listen`
+//! is given.
 //!
 //! The parts are those of a cluster, started in the order in which they need each other's address,
 //! so that any of their ports may be 0.

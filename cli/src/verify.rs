@@ -1,5 +1,5 @@
-//! `darner verify`: an image read through the mirror, every byte checked, nothing kept; and for each
-//! blob where it came from, how fast, and which nodes hold it now.
+//! `darner verify`: an image read through the mirror, every byte checked, nothing kept; and for
+//! each blob where it came from, how fast, and which nodes hold it now.
 
 mod runtime;
 
@@ -46,7 +46,8 @@ pub(crate) struct VerifyArgs {
     /// Verify the images of all platforms
     #[arg(long)]
     all_platforms: bool,
-    /// Also fail if the container runtime bypasses the mirror, or has not asked it in the last minute
+    /// Also fail if the container runtime bypasses the mirror, or has not asked it in the last
+    /// minute
     #[arg(long)]
     runtime: bool,
     /// Output format

@@ -1,9 +1,9 @@
-//! Compares Darner's data path with nginx, Debian's registry and a minimal program in one run. `e2e/bench` builds this
-//! benchmark and runs it in a network namespace.
+//! Compares Darner's data path with nginx, Debian's registry and a minimal program in one run.
+//! `e2e/bench` builds this benchmark and runs it in a network namespace.
 //!
-//! The programs take turns, so that background load affects all alike, and the median round is reported. CPU time comes
-//! from the kernel's accounting. This process is the client; it discards what it reads unless a part says that it
-//! verifies.
+//! The programs take turns, so that background load affects all alike, and the median round is
+//! reported. CPU time comes from the kernel's accounting. This process is the client; it discards
+//! what it reads unless a part says that it verifies.
 
 #[path = "datapath/caches.rs"]
 mod caches;
@@ -174,8 +174,9 @@ fn run_parts(directory: &Path, chosen: &[String], report: &mut Report) -> Result
     Ok(())
 }
 
-/// Runs `work` in a directory of its own, so that waiting for a log line cannot match another part's. Only a failed
-/// part's files are kept, since the parts together would fill more than 50 GB.
+/// Runs `work` in a directory of its own, so that waiting for a log line cannot match another
+/// part's. Only a failed part's files are kept, since the parts together would fill more than 50
+/// GB.
 fn in_new_directory(directory: &Path, work: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     std::fs::create_dir(directory)?;
     work(directory)
@@ -183,8 +184,9 @@ fn in_new_directory(directory: &Path, work: impl FnOnce(&Path) -> Result<()>) ->
     Ok(std::fs::remove_dir_all(directory)?)
 }
 
-/// Makes the kernel read a program from disk again, as after a boot. A freshly linked file is cached in folios of up to
-/// 2 MiB, and since Linux 6.18 a process that touches one byte is charged for the whole folio.
+/// Makes the kernel read a program from disk again, as after a boot. A freshly linked file is
+/// cached in folios of up to 2 MiB, and since Linux 6.18 a process that touches one byte is charged
+/// for the whole folio.
 fn evict_from_page_cache(program: &Path) -> Result<()> {
     let file = std::fs::File::open(program)?;
     file.sync_all()?;
@@ -314,8 +316,8 @@ fn compare(
     Ok(())
 }
 
-/// Cold blobs through one mirror and straight from the registry, with a verifying client. Also compares the mirror's
-/// CPU time with the bare program's.
+/// Cold blobs through one mirror and straight from the registry, with a verifying client. Also
+/// compares the mirror's CPU time with the bare program's.
 fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
     let (mut cpu, mut floor) = (Vec::new(), Vec::new());
     let mut pulls = Pulls::default();
@@ -405,7 +407,8 @@ fn from_four_parents(servers: &Servers, report: &mut Report) -> Result<()> {
     from_parents(servers, report, "four parents", &parents, blobs)
 }
 
-/// The client does not verify the blobs: on a machine with few cores, its hashing would dominate the result.
+/// The client does not verify the blobs: on a machine with few cores, its hashing would dominate
+/// the result.
 fn from_parents(
     servers: &Servers,
     report: &mut Report,

@@ -1,7 +1,8 @@
 //! Measures each stage of a transfer alone, in one thread: `e2e/bench stages`.
 //!
-//! The slowest serial stage limits one layer, however many cores a node has. Each figure is the median of five rounds.
-//! With `OPENSSL_ia32cap=:~0x20000000`, aws-lc hashes as on an x86 CPU without SHA extensions.
+//! The slowest serial stage limits one layer, however many cores a node has. Each figure is the
+//! median of five rounds. With `OPENSSL_ia32cap=:~0x20000000`, aws-lc hashes as on an x86 CPU
+//! without SHA extensions.
 
 use std::collections::VecDeque;
 use std::hint::black_box;

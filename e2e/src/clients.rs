@@ -1,4 +1,5 @@
-//! Programs that pull from a mirror or use the console: the tests' own HTTP clients, and the real ones.
+//! Programs that pull from a mirror or use the console: the tests' own HTTP clients, and the real
+//! ones.
 
 pub mod browser;
 pub mod containerd;

@@ -76,8 +76,8 @@ impl TestCluster {
         ClusterBuilder::new(scene, shape)
     }
 
-    /// How often the scheduler has replaced a reader as silent or slow. The next reader repeats what that one had requested.
-    /// A lack of CPU time can cause that in a healthy cluster.
+    /// How often the scheduler has replaced a reader as silent or slow. The next reader repeats
+    /// what that one had requested. A lack of CPU time can cause that in a healthy cluster.
     pub async fn replaced_readers(&self) -> Result<u64> {
         let metrics = self.scheduler.metrics().await?;
         let count = |event| metrics.sum("darner_scheduler_leases_total", event) as u64;
@@ -234,7 +234,8 @@ pub async fn start_up(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> 
 /// The settings of any process of a scene.
 pub fn node(scene: &Scene, name: &str) -> Result<TestSettings> {
     let data = scene.make_directory(format!("data-{name}"))?;
-    // Beside a kubelet or a runtime, the default would make tests depend on how full the machine's disk is.
+    // Beside a kubelet or a runtime, the default would make tests depend on how full the machine's
+    // disk is.
     Ok(TestSettings::new(&data)
         .set("node.id", name)
         .set("store.keep_free", 0))

@@ -54,7 +54,8 @@ impl TestSettings {
         self
     }
 
-    /// Lets the store keep its default share of the disk free, for a test that has mounted a disk of its own.
+    /// Lets the store keep its default share of the disk free, for a test that has mounted a disk
+    /// of its own.
     pub fn with_default_reserve(mut self) -> Self {
         let store = self
             .table

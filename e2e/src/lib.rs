@@ -1,8 +1,9 @@
 //! The kit of the end-to-end tests. docs/CONTRIBUTING.md has an example.
 //!
-//! Every test runs in a [`scene`]: a directory and a time limit of its own. It starts a [`registry`] and a [`cluster`] of real
-//! processes, and pulls with [`clients`]. The processes end with the scene, and their logs are printed if the test fails. Tests
-//! [`wait`] for conditions, and sleep only where the passing of time is their subject.
+//! Every test runs in a [`scene`]: a directory and a time limit of its own. It starts a
+//! [`registry`] and a [`cluster`] of real processes, and pulls with [`clients`]. The processes end
+//! with the scene, and their logs are printed if the test fails. Tests [`wait`] for conditions, and
+//! sleep only where the passing of time is their subject.
 //!
 //! | to get | use |
 //! |---|---|
@@ -17,8 +18,8 @@
 //! | more cases in `./test all` | `machine::is_full_run()`, or a number of seeds from `DARNER_RANDOM_RUNS` |
 //! | a time limit whose margin the summary reports | `wait::check_time`; `quirks::RecordedWaits` finds a wait that a margin would hide |
 //!
-//! A test of `./test` that names another machine returns early unless `darner_mock::is_isolated()`. A unit test that lacks
-//! a tool calls `darner_mock::report_skipped` and returns.
+//! A test of `./test` that names another machine returns early unless `darner_mock::is_isolated()`.
+//! A unit test that lacks a tool calls `darner_mock::report_skipped` and returns.
 
 pub mod clients;
 pub mod cluster;

@@ -64,7 +64,8 @@ pub fn darner() -> Result<PathBuf> {
     }
 }
 
-/// Compares a binary with the sources in its dep-info file. An edit to any of them makes cargo rebuild it.
+/// Compares a binary with the sources in its dep-info file. An edit to any of them makes cargo
+/// rebuild it.
 fn check_fresh(binary: &Path) -> Result<(), String> {
     let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
     let built = modified(binary).map_err(|_| "is missing")?;
@@ -166,8 +167,8 @@ pub fn is_free(address: SocketAddr) -> bool {
     probe(address).is_ok()
 }
 
-/// A program that another test is starting inherits all open sockets until it runs. So this one does not listen: such a
-/// copy of it would keep the address from its server.
+/// A program that another test is starting inherits all open sockets until it runs. So this one
+/// does not listen: such a copy of it would keep the address from its server.
 fn probe(address: SocketAddr) -> std::io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;

@@ -29,8 +29,8 @@ pub(crate) fn take_cpu_seconds() -> f64 {
     CPU_TICKS.take() as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// Removes what only the tests' own program may see. Darner gets the stacks that users have, and would take the tests'
-/// variables for settings.
+/// Removes what only the tests' own program may see. Darner gets the stacks that users have, and
+/// would take the tests' variables for settings.
 pub(crate) fn hide_test_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         let is_for_tests =
@@ -75,7 +75,8 @@ impl TestProcess {
         })
     }
 
-    /// Makes `Drop` send SIGTERM before SIGKILL, for processes that would otherwise leave mounts behind.
+    /// Makes `Drop` send SIGTERM before SIGKILL, for processes that would otherwise leave mounts
+    /// behind.
     pub fn graceful(mut self) -> Self {
         self.graceful = true;
         self
@@ -161,8 +162,8 @@ impl Drop for TestProcess {
     }
 }
 
-/// Kills a process that has not been waited for, and all its descendants. They stay in the test's process group, so that
-/// Ctrl-C reaches them too.
+/// Kills a process that has not been waited for, and all its descendants. They stay in the test's
+/// process group, so that Ctrl-C reaches them too.
 pub(crate) fn kill_tree(root: u32) {
     let send = |process: u32, signal| {
         // It may have ended.

@@ -53,7 +53,8 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
     run_admitted(&ScenePermit::acquire(), name, limit, test)
 }
 
-/// As [`run`], with a scene for each of the `cases`. They run side by side, which suits scenes that mostly wait.
+/// As [`run`], with a scene for each of the `cases`. They run side by side, which suits scenes that
+/// mostly wait.
 ///
 /// # Panics
 /// As [`run`].
@@ -134,7 +135,8 @@ fn run_admitted<T>(
     outcome.unwrap_or_else(|error| panic!("{name}: {error:?}"))
 }
 
-/// A killed process finishes its system call, and the orphans of a daemon end after it. So files may appear for a moment.
+/// A killed process finishes its system call, and the orphans of a daemon end after it. So files
+/// may appear for a moment.
 fn remove(directory: &Path) -> std::io::Result<()> {
     let started = Instant::now();
     loop {

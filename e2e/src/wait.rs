@@ -39,7 +39,8 @@ fn note_if_close(took: Duration, limit: Duration, what: impl Display) -> Result<
     )
 }
 
-/// Polls `condition` until it returns a value. Fails after [`WAIT_LIMIT`]; `what` is for the message.
+/// Polls `condition` until it returns a value. Fails after [`WAIT_LIMIT`]; `what` is for the
+/// message.
 pub async fn until<T>(what: &str, condition: impl AsyncFnMut() -> Option<T>) -> Result<T> {
     until_within(WAIT_LIMIT, what, condition).await
 }
@@ -59,7 +60,8 @@ pub async fn until_within<T>(
         if started.elapsed() > timeout {
             bail!("waited {timeout:?} for: {what}");
         }
-        // Many conditions run a command, which must not take the CPU from the processes that it waits for.
+        // Many conditions run a command, which must not take the CPU from the processes that it
+        // waits for.
         let pause = (10 * polled.elapsed()).min(started.elapsed() / 4);
         tokio::time::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }

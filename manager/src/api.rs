@@ -1,8 +1,9 @@
-//! The HTTP API for people and programs: a route under `/api/v1` for each of the [`crate::operations`], with the OpenAPI
-//! description at `/api/openapi.json`. Bodies are JSON, and errors are problem documents (RFC 9457).
+//! The HTTP API for people and programs: a route under `/api/v1` for each of the
+//! [`crate::operations`], with the OpenAPI description at `/api/openapi.json`. Bodies are JSON, and
+//! errors are problem documents (RFC 9457).
 //!
-//! [`access`] authenticates and authorises every request first. Lists are paged: at most `limit` items, with `next` as the
-//! value of `after` for the following page, or null on the last.
+//! [`access`] authenticates and authorises every request first. Lists are paged: at most `limit`
+//! items, with `next` as the value of `after` for the following page, or null on the last.
 
 use axum::extract::{Path, State};
 use axum::http::header;
@@ -64,7 +65,8 @@ macro_rules! route {
             })),
             #[cfg(test)]
             description: {
-                // utoipa finds the attribute by the operation's name, and wants a handler of that name.
+                // utoipa finds the attribute by the operation's name, and wants a handler of that
+                // name.
                 use operations::$module::*;
                 let $name = || async {};
                 utoipa_axum::routes!($name)

@@ -138,8 +138,8 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Creates a join token that `expires` at a Unix time in seconds, and lets `uses` processes join (`None`: any number).
-    /// The audit log names `by` as its creator.
+    /// Creates a join token that `expires` at a Unix time in seconds, and lets `uses` processes
+    /// join (`None`: any number). The audit log names `by` as its creator.
     ///
     /// # Errors
     /// There are too many tokens, or the database is unavailable.
@@ -334,7 +334,8 @@ impl Authority {
             .as_ref()
             .ok_or(AuthorityRefusal::OtherPod(role))?;
         let claimed = pods.check(token, id, role).await?;
-        // A token outlasts its Node, so a revoked machine may still have one with the UID of an earlier Node.
+        // A token outlasts its Node, so a revoked machine may still have one with the UID of an
+        // earlier Node.
         let mut node_uid = None;
         if claimed.is_some() && self.state().await?.revoked_nodes.contains_key(id.as_str()) {
             let current = pods.node_uid(id).await;
@@ -433,7 +434,8 @@ impl Authority {
     ) -> Result<T, ClusterAuthorityError> {
         for _ in 0..MAX_TRIES {
             let (revision, mut state) = self.read().await?;
-            // Pruning alone writes nothing: a manager that starts with a wrong clock would drop valid entries for good.
+            // Pruning alone writes nothing: a manager that starts with a wrong clock would drop
+            // valid entries for good.
             state.prune(now_seconds());
             let mut wanted = state.clone();
             let changed = change(&mut wanted)?;

@@ -1,12 +1,12 @@
 //! Clusters: groups of hosts that share schedulers, seeds and rules.
 //!
 //! Every host belongs to one cluster; `default`, which always exists, has those that match no
-//! other. Administrators create others with rules on the hosts' descriptions;
-//! [`assignment`] matches hosts against them. [`rules`] turns the settings for the nodes of a cluster into
-//! what nodes receive, with [`passwords`] for the seeds, which read upstream. Clusters are rows in
-//! the database. A change takes effect at once at this manager and within [`POLL_INTERVAL`] at others over
-//! the same database. Every change publishes a new version of the configuration, so that every host
-//! receives it.
+//! other. Administrators create others with rules on the hosts' descriptions; [`assignment`]
+//! matches hosts against them. [`rules`] turns the settings for the nodes of a cluster into what
+//! nodes receive, with [`passwords`] for the seeds, which read upstream. Clusters are rows in the
+//! database. A change takes effect at once at this manager and within [`POLL_INTERVAL`] at others
+//! over the same database. Every change publishes a new version of the configuration, so that every
+//! host receives it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -271,7 +271,8 @@ impl Clusters {
     }
 }
 
-/// Adds a line for each change of where credentials go. The line of the change itself has the whole document, in which
+/// Adds a line for each change of where credentials go. The line of the change itself has the whole
+/// document, in which
 fn stored(row: &AnyRow) -> Result<StoredCluster, sqlx::Error> {
     Ok(StoredCluster {
         name: row.try_get("name")?,

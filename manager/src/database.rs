@@ -9,11 +9,13 @@
 //! A write is one transaction, from [`ManagerDatabase::begin`] to its commit. If the database is
 //! unavailable, full or locked, the write fails within seconds and nothing is written.
 //!
-//! `begin` and `read` return boxed futures, because they contain all of opening and migrating. The compiler would
-//! otherwise prove again for each handler that all of this is `Send`, which takes a third of this crate's debug build.
+//! `begin` and `read` return boxed futures, because they contain all of opening and migrating. The
+//! compiler would otherwise prove again for each handler that all of this is `Send`, which takes a
+//! third of this crate's debug build.
 //!
-//! While the database is unavailable, membership goes on from memory. The manager reports itself as degraded, and its
-//! API answers 503. Several managers have no leader: they merge their members and jobs through the database.
+//! While the database is unavailable, membership goes on from memory. The manager reports itself as
+//! degraded, and its API answers 503. Several managers have no leader: they merge their members and
+//! jobs through the database.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -83,8 +85,8 @@ struct DatabaseShared {
     /// Locked while it is reopened, so that only one task does it.
     open: Mutex<OpenDatabase>,
     reopen_count: AtomicU64,
-    /// Admits this process's writes to SQLite in order. SQLite's own lock has no queue, so on a slow disk a write could
-    /// time out while later ones pass it.
+    /// Admits this process's writes to SQLite in order. SQLite's own lock has no queue, so on a
+    /// slow disk a write could time out while later ones pass it.
     write_queue: Arc<Mutex<()>>,
     /// Notified when a statement has failed.
     failed: Notify,
@@ -197,8 +199,8 @@ impl ManagerDatabase {
         self.shared.reopen_count.load(Ordering::Acquire)
     }
 
-    /// Begins a write transaction. No other transaction changes what it reads before it ends; in PostgreSQL that holds
-    /// only for rows it has written or read `FOR UPDATE`.
+    /// Begins a write transaction. No other transaction changes what it reads before it ends; in
+    /// PostgreSQL that holds only for rows it has written or read `FOR UPDATE`.
     ///
     /// # Errors
     /// The database is unavailable, locked for too long, or cannot be reopened.
@@ -323,14 +325,15 @@ impl ManagerDatabase {
         open.file.as_ref().and_then(sqlite::SqliteFile::shortcoming)
     }
 
-    /// Reopens a SQLite file that was opened in a degraded mode, or connects to the PostgreSQL server that accepts writes
-    /// now.
+    /// Reopens a SQLite file that was opened in a degraded mode, or connects to the PostgreSQL
+    /// server that accepts writes now.
     ///
     /// # Errors
     /// It cannot be reopened.
     pub async fn recover(&self) -> Result<(), DatabaseError> {
         if let DatabaseLocation::Postgres(url) = &self.shared.location {
-            // Closing the old pool would wait for connections to a dead server. They end with their last use.
+            // Closing the old pool would wait for connections to a dead server. They end with their
+            // last use.
             if let Some(pool) = Box::pin(postgres::writable_pool(url)).await {
                 self.shared.open.lock().await.pool = pool;
             }

@@ -1,8 +1,9 @@
 //! The nodes' counters: the latest of each node, and the charts and rates that follow from them.
 //!
-//! A node's counters start at zero with its process, so only their increments are used. The charts have those of the nodes that
-//! this manager hears. Requests, errors and uploads also go to [the stored traffic](crate::pulls::traffic_rows), which has every
-//! sum over a period. [`CounterBoard`] is the pure state; [`NodeCounterTracker`] gives it the clock and the members.
+//! A node's counters start at zero with its process, so only their increments are used. The charts
+//! have those of the nodes that this manager hears. Requests, errors and uploads also go to [the
+//! stored traffic](crate::pulls::traffic_rows), which has every sum over a period. [`CounterBoard`]
+//! is the pure state; [`NodeCounterTracker`] gives it the clock and the members.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -102,7 +103,8 @@ pub struct CounterBoard {
 #[derive(Debug)]
 struct CountedNode {
     figures: Figures,
-    /// Bytes sent to clients, sent to other nodes, and read from registries, since the first report.
+    /// Bytes sent to clients, sent to other nodes, and read from registries, since the first
+    /// report.
     traffic: [u64; 3],
     series: History<3>,
     /// It deregistered, so its absence is no failure.
@@ -350,7 +352,8 @@ impl CounterBoard {
         present
     }
 
-    /// How many nodes open each repository to all their clients, and the most that one node could not list.
+    /// How many nodes open each repository to all their clients, and the most that one node could
+    /// not list.
     pub fn open_repositories(&self) -> (BTreeMap<&str, usize>, u32) {
         let mut nodes = BTreeMap::new();
         for name in self.members().flat_map(|node| &node.open_repositories) {
@@ -385,7 +388,8 @@ impl CounterBoard {
         Some(self.registries.get(registry)?.reads.failed).filter(FailedReads::is_failing)
     }
 
-    /// The cluster's history, oldest first: the [`ClusterTraffic`] since the first report of each node.
+    /// The cluster's history, oldest first: the [`ClusterTraffic`] since the first report of each
+    /// node.
     pub fn history(&self, span: ChartSpan) -> Vec<Point<CLUSTER_TOTALS>> {
         self.series.points(span).collect()
     }

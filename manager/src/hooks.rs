@@ -7,8 +7,8 @@
 //! is, only a hash is stored; a signing secret is encrypted if there is a key (`[manager]
 //! seal_key_file`). A repeated notification returns the same job.
 //!
-//! A notification may have 1 MiB, and is recognised as repeated among the last 1,000 jobs. One without the secret gets 401,
-//! whether the webhook exists or not.
+//! A notification may have 1 MiB, and is recognised as repeated among the last 1,000 jobs. One
+//! without the secret gets 401, whether the webhook exists or not.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Which nodes hold which images, as the nodes report it. The catalog is in memory; nodes report
 //! everything again to a manager that has started. It covers only the nodes that this manager
-//! hears. [`catalog`] is the state machine; [`ImageCatalogHandle`] shares it and drops nodes that have left the
-//! cluster.
+//! hears. [`catalog`] is the state machine; [`ImageCatalogHandle`] shares it and drops nodes that
+//! have left the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,8 @@
-//! The list of imported images: changes by administrators go to the database, and from there to all managers and nodes.
+//! The list of imported images: changes by administrators go to the database, and from there to all
+//! managers and nodes.
 //!
-//! Entries that only nodes know, as after a restore, stay unconfirmed and in memory until an administrator recovers them.
+//! Entries that only nodes know, as after a restore, stay unconfirmed and in memory until an
+//! administrator recovers them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -59,7 +61,8 @@ pub enum ImportError {
 }
 
 impl Imports {
-    /// The list is empty until [`Imports::run`] has read the database. A node takes no empty list for a removal.
+    /// The list is empty until [`Imports::run`] has read the database. A node takes no empty list
+    /// for a removal.
     pub fn new(database: ManagerDatabase, members: Members) -> Self {
         Self(Arc::new(ImportsShared {
             lists: Mutex::default(),
@@ -222,7 +225,8 @@ impl Imports {
         Ok((lists, stored))
     }
 
-    /// Waits for the nodes that report to this manager to confirm the list. Returns the number that have not.
+    /// Waits for the nodes that report to this manager to confirm the list. Returns the number that
+    /// have not.
     async fn nodes_behind(&self) -> usize {
         let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
         loop {

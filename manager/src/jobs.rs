@@ -330,7 +330,8 @@ impl Jobs {
         self.change(id, by, "job.retry", Job::retry).await
     }
 
-    /// The nodes to which a job has brought an image of `repository` so recently that they may not have reported it yet.
+    /// The nodes to which a job has brought an image of `repository` so recently that they may not
+    /// have reported it yet.
     pub fn just_preheated(&self, repository: &Repository) -> BTreeSet<String> {
         self.shared.just_ended.lock().nodes(now_ms(), repository)
     }
@@ -399,7 +400,8 @@ impl Jobs {
             .with_state(|members| hosts(members).any(has))
     }
 
-    /// A warning if no node has the target label. Nodes that join with it find the content on the seeds.
+    /// A warning if no node has the target label. Nodes that join with it find the content on the
+    /// seeds.
     pub fn unlabelled(&self, to: &str) -> Option<String> {
         let to = to.parse().ok()?;
         (!self.is_known(&to))

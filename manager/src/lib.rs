@@ -11,11 +11,12 @@
 //! [`users`] has accounts, sessions and API tokens; [`clusters`] divides the nodes and sets rules
 //! for them; [`jobs`] loads images onto nodes ahead of time; [`figures`] sums the members'
 //! counters; [`images`] lists which nodes hold which images, and [`removals`] removes them;
-//! [`pulls`] keeps records of pulls and totals of traffic;
-//! [`swarms`] asks schedulers for running downloads. [`rpc`] serves members over gRPC. `operations` has what
-//! people and programs can do, `api` offers that as JSON, and `web` serves it.
+//! [`pulls`] keeps records of pulls and totals of traffic; [`swarms`] asks schedulers for running
+//! downloads. [`rpc`] serves members over gRPC. `operations` has what people and programs can do,
+//! `api` offers that as JSON, and `web` serves it.
 //!
-//! The console, the Kubernetes controller and the `server` that assembles all of them are crates of their own in this folder.
+//! The console, the Kubernetes controller and the `server` that assembles all of them are crates of
+//! their own in this folder.
 #![allow(
     missing_debug_implementations,
     reason = "types are public only for the crates beside this one"

@@ -3,8 +3,9 @@
 //! A login must end in the browser that started it. A cookie of this site, the `state`, the `nonce`
 //! and the code's verifier belong to one login. It is stored in the database, as the browser may
 //! return to another manager, for a few minutes, and can be used once. [`provider`] requests the
-//! identity token and the claims that it lacks, [`token`] verifies it, and [`crate::users::external`] keeps the account. A
-//! user's role follows from its groups, and is updated at every login.
+//! identity token and the claims that it lacks, [`token`] verifies it, and
+//! [`crate::users::external`] keeps the account. A user's role follows from its groups, and is
+//! updated at every login.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
-//! What people and programs can do with the manager. The routes of `api` and the pages of `console` both call these
-//! functions.
+//! What people and programs can do with the manager. The routes of `api` and the pages of `console`
+//! both call these functions.
 //!
-//! An operation takes the [`Api`], its caller and its arguments, and returns a value or a [`problem::Problem`]. The caller's
-//! type states the role that the operation needs ([`roles`]). Its doc comment and its `utoipa` attribute are its entry in the
-//! OpenAPI description.
+//! An operation takes the [`Api`], its caller and its arguments, and returns a value or a
+//! [`problem::Problem`]. The caller's type states the role that the operation needs ([`roles`]).
+//! Its doc comment and its `utoipa` attribute are its entry in the OpenAPI description.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The mirrors whose pods do not start. The Kubernetes controller finds them, and the manager's health reports them.
+//! The mirrors whose pods do not start. The Kubernetes controller finds them, and the manager's
+//! health reports them.
 
 use std::fmt;
 

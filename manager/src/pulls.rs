@@ -1,12 +1,12 @@
 //! What nodes report about their pulls: records, totals of traffic, and what fills their disks.
 //!
-//! All of it is in the database, so every manager gives the same answers, also after a restart. A node repeats a report
-//! until it gets a reply, and gets one only after the commit. The same transaction stores the report's number, so a
-//! repeated report changes nothing.
+//! All of it is in the database, so every manager gives the same answers, also after a restart. A
+//! node repeats a report until it gets a reply, and gets one only after the commit. The same
+//! transaction stores the report's number, so a repeated report changes nothing.
 //!
-//! Memory holds only a bounded queue of reports. `writer` stores them in batches; `record_rows`, `total_rows`,
-//! `traffic_rows` and `disk_rows` each bound their table. `wait_writer` adds how long pods waited.
-//! [`darner_api::pulls`] turns their rows into responses.
+//! Memory holds only a bounded queue of reports. `writer` stores them in batches; `record_rows`,
+//! `total_rows`, `traffic_rows` and `disk_rows` each bound their table. `wait_writer` adds how long
+//! pods waited. [`darner_api::pulls`] turns their rows into responses.
 
 use std::time::Duration;
 
@@ -171,7 +171,8 @@ impl PullHistory {
         ))
     }
 
-    /// Empty while the database fails, since the pages with these figures must still show the cluster's health.
+    /// Empty while the database fails, since the pages with these figures must still show the
+    /// cluster's health.
     pub async fn week(&self, scope: TrafficScope<'_>) -> WeekTraffic {
         let read = async {
             let mut connection = self.database.read().await?;

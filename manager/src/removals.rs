@@ -164,7 +164,8 @@ impl Removals {
         }
     }
 
-    /// What a node that has carried out the removals up to `done` has removed since its last keep-alive.
+    /// What a node that has carried out the removals up to `done` has removed since its last
+    /// keep-alive.
     pub fn newly_removed(&self, key: &MemberKey, done: u64) -> Vec<Digest> {
         let board = self.shared.board.lock();
         let Some(&before) = board.done.get(key).filter(|before| **before < done) else {

@@ -79,7 +79,8 @@ impl ManagerService {
         }
     }
 
-    /// Serves members with all gRPC services, until the process drains and running requests are done.
+    /// Serves members with all gRPC services, until the process drains and running requests are
+    /// done.
     pub async fn serve(
         self,
         listener: Listener,

@@ -1,4 +1,5 @@
-//! The sites that relays report to this manager. They are only in memory: relays repeat them, and the others expire.
+//! The sites that relays report to this manager. They are only in memory: relays repeat them, and
+//! the others expire.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ const HEARD_MS: u64 = 2 * HOUR_MS;
 /// A refusal at night must still show in the morning.
 const RECENT_REFUSAL_MS: u64 = 24 * HOUR_MS;
 
-/// A site, and the relay that it has called. All relays that only have its key share the entry with `None`.
+/// A site, and the relay that it has called. All relays that only have its key share the entry with
+/// `None`.
 type SiteAtRelay = (HostId, Option<HostId>);
 
 /// Clones share the sites.

@@ -1,7 +1,7 @@
 //! Stable sorts that share one copy of the algorithm.
 //!
-//! The standard library's sorts are compiled again for each call, at about 10 KB each. These sort positions through a
-//! `dyn Fn`, and then move the items.
+//! The standard library's sorts are compiled again for each call, at about 10 KB each. These sort
+//! positions through a `dyn Fn`, and then move the items.
 
 use std::cmp::Ordering;
 

@@ -17,8 +17,8 @@ use crate::users::credentials::ApiCredential;
 
 pub mod handler;
 
-/// Maximum number of connections, of which event streams may take half. The port is for operators and their tools, not
-/// for members.
+/// Maximum number of connections, of which event streams may take half. The port is for operators
+/// and their tools, not for members.
 pub const MAX_CONNECTIONS: usize = 2 * MAX_STREAMS;
 /// Timeout for open connections when the process drains.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,12 +1,13 @@
 //! The mirror: a registry front end on every node that serves images and files from the node's
 //! disk, from peers and, as a last resort, from the upstream registry.
 //!
-//! The folders beside this crate follow a pull: `accept` takes the request, `decide` finds out what the client gets, `fetch` downloads
-//! it, and `store` keeps it. `extras` has the features that plug into that path.
+//! The folders beside this crate follow a pull: `accept` takes the request, `decide` finds out what
+//! the client gets, `fetch` downloads it, and `store` keeps it. `extras` has the features that plug
+//! into that path.
 //!
-//! This crate assembles them. [`server`] connects the pull path and plugs the extras into it, [`control`]
-//! carries out the manager's orders, and [`runtime`] follows containerd's content. The crates' names begin with this one's, so
-//! that the log filter `darner_mirror=debug` covers them.
+//! This crate assembles them. [`server`] connects the pull path and plugs the extras into it,
+//! [`control`] carries out the manager's orders, and [`runtime`] follows containerd's content. The
+//! crates' names begin with this one's, so that the log filter `darner_mirror=debug` covers them.
 //!
 //! A request for a layer that the node lacks takes this path:
 //!

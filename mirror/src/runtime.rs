@@ -1,14 +1,15 @@
-//! Follows the content folder of the container runtime: what is there is offered to other nodes, and the stores keep no
-//! second copy of it.
+//! Follows the content folder of the container runtime: what is there is offered to other nodes,
+//! and the stores keep no second copy of it.
 //!
-//! containerd hashes a blob before it moves it to a name that is its digest, and changes it no more. So names are
-//! trusted: receivers verify everything. Only an old file is hashed, and only before it replaces a store's verified copy. Content that
-//! the stores do not hold is offered to all only if a registry has proved that it is public: see [`images`]. The layers of
-//! other images go to the private store, and so to the nodes that prove their keys.
+//! containerd hashes a blob before it moves it to a name that is its digest, and changes it no
+//! more. So names are trusted: receivers verify everything. Only an old file is hashed, and only
+//! before it replaces a store's verified copy. Content that the stores do not hold is offered to
+//! all only if a registry has proved that it is public: see [`images`]. The layers of other images
+//! go to the private store, and so to the nodes that prove their keys.
 //!
-//! containerd may remove a file at any time. While the disk has room, the store keeps the files open that it has served,
-//! and copies them then. Hard links would need no copy, but the rights to make them would also let the mirror change
-//! containerd's files.
+//! containerd may remove a file at any time. While the disk has room, the store keeps the files
+//! open that it has served, and copies them then. Hard links would need no copy, but the rights to
+//! make them would also let the mirror change containerd's files.
 //!
 //! Without the chart or systemd, set `[store] runtime_content`, and run
 //! `darner setup runtime-images --list /var/lib/darner/runtime-images` as root before each start.
@@ -56,9 +57,11 @@ use retention::LayerRetention;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(50);
-/// By this time, a runtime with `discard_unpacked_layers` has usually removed the layers that it unpacked.
+/// By this time, a runtime with `discard_unpacked_layers` has usually removed the layers that it
+/// unpacked.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
-/// One scan starts to hash files only for this long, so that it leaves the disk time for other work.
+/// One scan starts to hash files only for this long, so that it leaves the disk time for other
+/// work.
 const HASHING_TIME: Duration = Duration::from_secs(2);
 
 /// The folder, and the stores that read from it.
@@ -96,7 +99,8 @@ struct RuntimeFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RuntimeFileState {
     Unused,
-    /// A store has taken it. If no store has the content any more, it was removed on purpose and is not offered again.
+    /// A store has taken it. If no store has the content any more, it was removed on purpose and is
+    /// not offered again.
     Taken,
     Corrupt,
 }
@@ -135,7 +139,8 @@ impl RuntimeContent {
         }
     }
 
-    /// Lists the folder every few seconds until the process drains, and reports its images and what is wrong with it.
+    /// Lists the folder every few seconds until the process drains, and reports its images and what
+    /// is wrong with it.
     pub(crate) async fn follow(
         mut self,
         health: HealthPart,
@@ -210,7 +215,8 @@ impl RuntimeContent {
         images
     }
 
-    /// Returns when the runtime has the file of a blob that was passed through. A runtime that discards layers removes it soon.
+    /// Returns when the runtime has the file of a blob that was passed through. A runtime that
+    /// discards layers removes it soon.
     async fn passed_blob_arrived(&self) {
         loop {
             let passing = self
@@ -232,7 +238,8 @@ impl RuntimeContent {
         }
     }
 
-    /// Compares the folder with the stores. A file that cannot be read does not hold up the others. Blocks.
+    /// Compares the folder with the stores. A file that cannot be read does not hold up the others.
+    /// Blocks.
     fn scan(&mut self, now: Instant) -> Result<(), RuntimeFolderError> {
         let listed = match self.folder.list() {
             Ok(listed) => listed,
@@ -337,8 +344,8 @@ impl RuntimeContent {
         self.stores().find(|store| store.size_of(digest).is_some())
     }
 
-    /// Whether the public store lacks content that is proved public. A copy in the private store does not make up for that, since
-    /// only nodes with its key get it.
+    /// Whether the public store lacks content that is proved public. A copy in the private store
+    /// does not make up for that, since only nodes with its key get it.
     fn is_hidden(&self, digest: &Digest) -> bool {
         self.public.size_of(digest).is_none() && self.public.senders(digest).has_registry()
     }
@@ -352,8 +359,9 @@ impl RuntimeContent {
             .origins
             .registries_among(&self.not_public.lock(), digest);
         senders.extend(private.store().runtime_evidence().expected_from(digest));
-        // The labels are those from the pod's start, so only the store's record names the registry of a later pull. A blob with
-        // labels waits for the answers about them, since a store takes it only once, and then forgets all other registries.
+        // The labels are those from the pod's start, so only the store's record names the registry
+        // of a later pull. A blob with labels waits for the answers about them, since a store takes
+        // it only once, and then forgets all other registries.
         if !senders.is_empty() || !self.origins.has_labels(digest) {
             senders.extend_from_slice(private.store().senders(digest).registries());
         }

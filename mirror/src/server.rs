@@ -401,7 +401,8 @@ impl MirrorServer {
         self.held_images_reporter.report_runtimes(runtimes);
     }
 
-    /// Makes what this node would report to a manager for `darner images --outage`. The function blocks.
+    /// Makes what this node would report to a manager for `darner images --outage`. The function
+    /// blocks.
     pub fn outage_reporter(&self) -> Box<dyn Fn() -> OutageReport + Send + Sync> {
         self.held_images_reporter.outage_reporter()
     }

@@ -1,8 +1,9 @@
-//! Blocks: what an operator may type to keep nodes from serving content, and which content that covers.
+//! Blocks: what an operator may type to keep nodes from serving content, and which content that
+//! covers.
 //!
-//! A block has one *normal form*, which the manager stores and sends. It is a digest or a lower-case
-//! `registry/repository`: a
-//! name with a digest becomes the digest, a model becomes its repositories, and a tag is written in lower case.
+//! A block has one *normal form*, which the manager stores and sends. It is a digest or a
+//! lower-case `registry/repository`: a name with a digest becomes the digest, a model becomes its
+//! repositories, and a tag is written in lower case.
 
 use std::fmt;
 use std::str::FromStr;
@@ -38,7 +39,8 @@ pub enum Blocked {
     },
 }
 
-/// Every way to write the name of a repository. A block covers the repository if it matches one of them.
+/// Every way to write the name of a repository. A block covers the repository if it matches one of
+/// them.
 #[derive(Debug)]
 pub struct RepositorySpellings<'a> {
     repository: &'a Repository,
@@ -78,7 +80,8 @@ impl<'a> RepositorySpellings<'a> {
     fn match_pattern(&self, pattern: &str) -> bool {
         let matches = |pattern: &str| self.names.iter().any(|name| is_like(pattern, name));
         let registry = self.repository.registry.as_str();
-        // A registry without a dot or port reads like an account of Docker Hub, so `name/app` stands for both.
+        // A registry without a dot or port reads like an account of Docker Hub, so `name/app`
+        // stands for both.
         let as_typed = pattern.strip_prefix(DOCKER_HUB);
         let as_typed = as_typed.and_then(|rest| rest.strip_prefix('/'));
         let as_typed = as_typed.filter(|rest| rest.split('/').next() == Some(registry));
@@ -100,8 +103,8 @@ impl Blocked {
         covers_tag && spellings.match_pattern(repository)
     }
 
-    /// Whether two texts are the same block. Texts that are no block, which stored rules may have, equal only
-    /// themselves.
+    /// Whether two texts are the same block. Texts that are no block, which stored rules may have,
+    /// equal only themselves.
     pub fn is_same(one: &str, other: &str) -> bool {
         let normal = |text: &str| {
             let normal = text.parse::<Self>().ok()?.to_string();
@@ -190,7 +193,8 @@ fn explained(invalid: Invalid) -> String {
     format!("has a {} that {}", invalid.what, invalid.why)
 }
 
-/// Refuses a name without a slash that would be an image of Docker Hub, but is meant as something else.
+/// Refuses a name without a slash that would be an image of Docker Hub, but is meant as something
+/// else.
 fn check_single_word(word: &str, typed: &str) -> Result<(), String> {
     let is_hex = word.len() >= SHORT_DIGEST && word.bytes().all(|it| it.is_ascii_hexdigit());
     if is_hex || ["sha256", "sha512", "file"].contains(&word) {
@@ -207,8 +211,8 @@ fn check_single_word(word: &str, typed: &str) -> Result<(), String> {
 impl FromStr for Blocked {
     type Err = Invalid;
 
-    /// Every name of an image or a model, in which `*` may stand for any text; or a digest. A name without a tag or a
-    /// revision means all of them.
+    /// Every name of an image or a model, in which `*` may stand for any text; or a digest. A name
+    /// without a tag or a revision means all of them.
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let shown = crate::file::without_secrets(text);
         Self::parse(text).map_err(|why| Invalid::new("blocked", format!("{shown:?} {why}")))

@@ -76,8 +76,9 @@ impl Digest {
         Some(u32::from_be_bytes(*size))
     }
 
-    /// The id under which schedulers know a private blob, made from a hash that does not reveal it. It has the form of a
-    /// file's key, which schedulers of all versions accept. No store has content under it.
+    /// The id under which schedulers know a private blob, made from a hash that does not reveal it.
+    /// It has the form of a file's key, which schedulers of all versions accept. No store has
+    /// content under it.
     pub fn private_task(hash: &[u8; 32]) -> Self {
         let mut key = *hash;
         key[..8].copy_from_slice(&PRIVATE_TASK);

@@ -95,11 +95,13 @@ pub fn without_query(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or_default()
 }
 
-/// A URL or a name that is not valid, as an error may quote it: without its query and its credentials.
+/// A URL or a name that is not valid, as an error may quote it: without its query and its
+/// credentials.
 pub fn without_secrets(text: &str) -> String {
     let start = text.find("://").map_or(0, |at| at + 3);
     let (scheme, rest) = text.split_at(start);
-    // A password that is not escaped may contain any character, and an image's name has an @ before its digest.
+    // A password that is not escaped may contain any character, and an image's name has an @ before
+    // its digest.
     let mut signs = rest.rmatch_indices('@').map(|(at, _)| rest.split_at(at));
     let is_digest = |after: &str| after.starts_with("@sha256:") || after.starts_with("@sha512:");
     match signs.find(|(_, after)| !is_digest(after)) {

@@ -7,14 +7,15 @@ use std::ops::Range;
 /// sixth of the time for five layers of 40 MB among eight nodes.
 pub const MIN_PIECE_LENGTH: u64 = 256 << 10;
 
-/// With more pieces than this, they double in length up to [`LARGE_PIECE_LENGTH`]: larger pieces cost
-/// fewer requests and messages.
+/// With more pieces than this, they double in length up to [`LARGE_PIECE_LENGTH`]: larger pieces
+/// cost fewer requests and messages.
 const ENOUGH_PIECES: u64 = 512;
 
 /// In simulations of thousands of nodes, pieces of 1 to 2 MiB are best for large content.
 const LARGE_PIECE_LENGTH: u64 = 1 << 20;
 
-/// Above 4 GiB, pieces double in length until there are no more than this many, up to [`MAX_PIECE_LENGTH`].
+/// Above 4 GiB, pieces double in length until there are no more than this many, up to
+/// [`MAX_PIECE_LENGTH`].
 const MANY_PIECES: u64 = 4096;
 
 /// Nodes check a piece in memory. So above 64 GiB pieces grow in number, not in length.
@@ -25,7 +26,8 @@ pub const MAX_PIECES: u64 = MAX_SIZE / MAX_PIECE_LENGTH;
 /// Larger content is refused.
 pub const MAX_SIZE: u64 = 1 << 40;
 
-/// The size that processes of every version accept. Nodes and schedulers state their own limit when a session starts.
+/// The size that processes of every version accept. Nodes and schedulers state their own limit when
+/// a session starts.
 pub const COMMON_MAX_SIZE: u64 = 64 << 30;
 
 /// The pieces of content of a known size.

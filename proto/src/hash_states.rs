@@ -1,17 +1,22 @@
-//! The internal states of SHA-256 at regular offsets of a blob, which let nodes check its digest in parallel.
+//! The internal states of SHA-256 at regular offsets of a blob, which let nodes check its digest in
+//! parallel.
 //!
-//! The first node that hashes a blob records the state after each *segment*, and signs the states in runs. Another node
-//! hashes each segment of a piece from the state before it, and compares the result with the state after it. It can do
-//! that for any piece, on any core, and for several segments at once.
+//! The first node that hashes a blob records the state after each *segment*, and signs the states
+//! in runs. Another node hashes each segment of a piece from the state before it, and compares the
+//! result with the state after it. It can do that for any piece, on any core, and for several
+//! segments at once.
 //!
 //! Any node can make consistent states for false bytes. So states prove two separate things:
 //!
-//! - **One piece**, if a trusted node has signed them. They then take the place of its BLAKE3 hash: see [`StateTable`].
-//! - **The digest**, whichever node made them, if they form a chain from the initial state of SHA-256 to the digest.
-//!   A piece that does not continue the chain is hashed serially: see [`DigestChain`].
+//! - **One piece**, if a trusted node has signed them. They then take the place of its BLAKE3 hash:
+//!   see [`StateTable`].
+//! - **The digest**, whichever node made them, if they form a chain from the initial state of
+//!   SHA-256 to the digest. A piece that does not continue the chain is hashed serially: see
+//!   [`DigestChain`].
 //!
-//! Wrong or missing states therefore cost only time. The last segment includes the padding, which each node computes
-//! from the blob's size. States travel only in availability frames, so those of a private blob need its key.
+//! Wrong or missing states therefore cost only time. The last segment includes the padding, which
+//! each node computes from the blob's size. States travel only in availability frames, so those of
+//! a private blob need its key.
 
 mod chain;
 mod table;
@@ -41,7 +46,8 @@ const SEGMENTS_PER_PIECE: u64 = 16;
 const MIN_SEGMENT_LENGTH: u64 = 32 << 10;
 /// Checking a signature costs a twentieth of hashing this much.
 const MIN_RUN_LENGTH: u64 = 2 << 20;
-/// A larger blob has no states. They would take over 4 MiB of each download and each availability stream.
+/// A larger blob has no states. They would take over 4 MiB of each download and each availability
+/// stream.
 const MAX_SIZE_WITH_STATES: u64 = 128 << 30;
 
 /// How a blob is cut into segments and runs. Like its pieces, they depend only on its size.
@@ -80,7 +86,8 @@ impl StateLayout {
         start(number.into())..start(u64::from(number) + 1)
     }
 
-    /// The positions in a run of the states before, within and after `bytes`, which are whole segments of it.
+    /// The positions in a run of the states before, within and after `bytes`, which are whole
+    /// segments of it.
     fn states_of(&self, bytes: &Range<u64>) -> Range<usize> {
         let first = bytes.start % self.run_length / self.segment_length;
         let segments = (bytes.end - bytes.start).div_ceil(self.segment_length);
@@ -134,7 +141,8 @@ impl StateRun {
         self.signed.is_some()
     }
 
-    /// Signs the run, unless it has a signature. The signer thereby vouches for the bytes that match it.
+    /// Signs the run, unless it has a signature. The signer thereby vouches for the bytes that
+    /// match it.
     pub fn sign(&mut self, signer: &PieceSigner, digest: &Digest, size: u64) {
         if self.signed.is_none() {
             let signature = signer.signature(&self.signed_message(digest, size));
@@ -164,7 +172,8 @@ impl StateRun {
         states.into_flattened()
     }
 
-    /// Hashes the segments of a piece of this run; `None` unless each leads from its state to the next.
+    /// Hashes the segments of a piece of this run; `None` unless each leads from its state to the
+    /// next.
     fn link(&self, layout: &StateLayout, index: u32, piece: &[u8]) -> Option<ChainLink> {
         let (bytes, size) = (layout.geometry.bytes_of(index), layout.geometry.size());
         if piece.is_empty() || piece.len() as u64 != bytes.end - bytes.start {
@@ -207,7 +216,8 @@ pub struct ChainLink {
     run: Arc<[HashState]>,
 }
 
-/// What is known of the bytes of a piece. It must stay with exactly those bytes: another copy of the piece may differ.
+/// What is known of the bytes of a piece. It must stay with exactly those bytes: another copy of
+/// the piece may differ.
 #[derive(Debug, Clone)]
 pub enum PieceEvidence {
     /// This node has read them upstream, and vouches for them.

@@ -4,12 +4,12 @@
 //! A repository stands for one revision, since the hub serves files by revision and path:
 //! `huggingface.co/models/team/name/main`. Its only manifest lists the revision's files.
 //!
-//! Names on the hub may have capital letters and punctuation that repository names cannot, so they are escaped:
-//! `Llama-3` is `llama-3--1`.
+//! Names on the hub may have capital letters and punctuation that repository names cannot, so they
+//! are escaped: `Llama-3` is `llama-3--1`.
 //!
-//! A large file is known by its SHA-256, a small one by its git blob hash. That hash and the size are packed into the
-//! key of a file (`Digest::git_blob`), so the protocol and the store need no further kind of digest. Such a key is
-//! verified like a digest.
+//! A large file is known by its SHA-256, a small one by its git blob hash. That hash and the size
+//! are packed into the key of a file (`Digest::git_blob`), so the protocol and the store need no
+//! further kind of digest. Such a key is verified like a digest.
 
 mod escape;
 mod uri;
@@ -178,7 +178,8 @@ impl Revision {
 impl FromStr for Revision {
     type Err = Invalid;
 
-    /// `hf://team/model`, `hf://datasets/team/data@revision`. All that follows `@` is the revision; [`HubUri`] also takes a path.
+    /// `hf://team/model`, `hf://datasets/team/data@revision`. All that follows `@` is the revision;
+    /// [`HubUri`] also takes a path.
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let example = "is not like hf://team/model or hf://datasets/team/data@revision";
         let invalid = || Invalid::new("model", example);
@@ -206,8 +207,8 @@ impl fmt::Display for Revision {
     }
 }
 
-/// The repository of a model in which `*` may stand for any text, from what follows `hf://`. Without a revision it
-/// ends in `/*`.
+/// The repository of a model in which `*` may stand for any text, from what follows `hf://`.
+/// Without a revision it ends in `/*`.
 pub(crate) fn repository_pattern(text: &str) -> Option<String> {
     let (name, revision) = text.split_once('@').unwrap_or((text, "*"));
     let (kind, repository) = HubKind::split(name);

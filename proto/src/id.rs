@@ -121,7 +121,8 @@ pub fn repository_key(repository: &Repository) -> Digest {
     Digest::sha256(format!("darner repository record\0{repository}").as_bytes())
 }
 
-/// The key under which nodes announce that they know [manifests of a registry](darner_proto_reports::outage::knowledge).
+/// The key under which nodes announce that they know [manifests of a
+/// registry](darner_proto_reports::outage::knowledge).
 pub fn registry_key(registry: &crate::name::RegistryName) -> Digest {
     Digest::sha256(format!("darner registry record\0{registry}").as_bytes())
 }

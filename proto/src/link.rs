@@ -1,7 +1,7 @@
 //! The `Link` header of paged lists (RFC 8288), as registries and model hubs send it.
 
-/// The target of the first link with the relation `next`, or with no relation. Some registries leave out the angle
-/// brackets, and clients accept both.
+/// The target of the first link with the relation `next`, or with no relation. Some registries
+/// leave out the angle brackets, and clients accept both.
 pub fn next_target(mut header: &str) -> Option<&str> {
     loop {
         header = header.trim_start_matches([' ', '\t', ',']);

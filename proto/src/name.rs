@@ -27,8 +27,8 @@ pub const DOCKER_HUB_LIBRARY: &str = "library/";
 /// Follows an IPv6 address in the first element of a path.
 const IPV6_IN_PATH: &str = ".ipv6";
 
-/// A registry as clients name it: `host` or `host:port`, always in lower case. An IPv6 address is in brackets, and in
-/// the short form that URLs have.
+/// A registry as clients name it: `host` or `host:port`, always in lower case. An IPv6 address is
+/// in brackets, and in the short form that URLs have.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RegistryName(String);
 
@@ -61,7 +61,8 @@ impl RegistryName {
         split_port(&self.0).1.is_some()
     }
 
-    /// Parses the registry in the first element of a repository's path: its name, or [`RegistryName::to_path`].
+    /// Parses the registry in the first element of a repository's path: its name, or
+    /// [`RegistryName::to_path`].
     pub fn of_path(element: &str) -> Result<Self, Invalid> {
         let name = element.replacen('_', ":", 1);
         match name.split_once(IPV6_IN_PATH) {
@@ -73,8 +74,8 @@ impl RegistryName {
         }
     }
 
-    /// The name as an element of a repository's path, where many clients allow neither colons nor brackets:
-    /// `r.example_5000`, or `fd00-0-0-0-0-0-0-5.ipv6_5000`. No host name contains `_`.
+    /// The name as an element of a repository's path, where many clients allow neither colons nor
+    /// brackets: `r.example_5000`, or `fd00-0-0-0-0-0-0-5.ipv6_5000`. No host name contains `_`.
     pub fn to_path(&self) -> String {
         let (host, port) = split_port(&self.0);
         let host = match ipv6_address(host) {

@@ -1,5 +1,6 @@
-//! Images as the OCI image specification describes them: their names, their manifests and their platforms. The mirror,
-//! the manager and the command line all read them here, so that they agree on which image is meant.
+//! Images as the OCI image specification describes them: their names, their manifests and their
+//! platforms. The mirror, the manager and the command line all read them here, so that they agree
+//! on which image is meant.
 
 mod image_config;
 mod image_name;

@@ -32,7 +32,8 @@ impl RegistryPattern {
         self.0.parse().ok()
     }
 
-    /// Refuses another name of Docker Hub: nodes translate those before they look for a registry's settings.
+    /// Refuses another name of Docker Hub: nodes translate those before they look for a registry's
+    /// settings.
     pub fn check_is_used(&self) -> Result<(), Invalid> {
         if DOCKER_HUB_ALIASES.contains(&self.as_str()) {
             let why = format!("{self} is another name of {DOCKER_HUB}: write {DOCKER_HUB}");
@@ -102,8 +103,8 @@ impl FromStr for RegistryPattern {
     }
 }
 
-/// Whether `pattern` matches `host`. A `*` stands for one label; at the beginning for one or more. Within a label it
-/// stands for a part of that label.
+/// Whether `pattern` matches `host`. A `*` stands for one label; at the beginning for one or more.
+/// Within a label it stands for a part of that label.
 pub fn is_host_like(pattern: &str, host: &str) -> bool {
     let (wanted, labels): (Vec<_>, Vec<_>) =
         (pattern.split('.').collect(), host.split('.').collect());

@@ -20,24 +20,28 @@ use crate::wire;
 ///
 /// `GET /v1/tasks/<digest>/pieces?want=0-3,7`: one run of the wanted pieces, chosen by the parent.
 ///
-/// `POST /v1/tasks/<digest>/awaited?want=0-63&urgent=7-9`: [`AwaitedPieces`], which the parent fetches first.
+/// `POST /v1/tasks/<digest>/awaited?want=0-63&urgent=7-9`: [`AwaitedPieces`], which the parent
+/// fetches first.
 ///
 /// `POST /v1/tasks/<digest>/hold?size=…[&seconds=…]`: asks the peer to download and keep the
 /// content; the response says how much it holds.
 ///
 /// `POST /v1/resolve`: takes a [`ResolveRequest`], returns a [`ResolveReply`].
 ///
-/// `POST /v1/outage` and `GET /v1/tasks/<digest>/public`: see [`darner_proto_reports::outage::answer`].
+/// `POST /v1/outage` and `GET /v1/tasks/<digest>/public`: see
+/// [`darner_proto_reports::outage::answer`].
 ///
 /// `POST /v1/claims`: see [`darner_proto_reports::outage::claims`].
 ///
 /// `POST /v1/registry`: see [`darner_proto_reports::outage::knowledge`].
 pub const PATH_PREFIX: &str = "/v1";
-/// `availability`, `pieces` and `doubt` for private content, by [the id of its task](Digest::private_task). Each request
-/// and each response carries a [`KEY_PROOF`]. With `?digest=&registry=&repository=`, a seed that has credentials of its
-/// own starts the download if it has none.
+/// `availability`, `pieces` and `doubt` for private content, by [the id of its
+/// task](Digest::private_task). Each request and each response carries a [`KEY_PROOF`]. With
+/// `?digest=&registry=&repository=`, a seed that has credentials of its own starts the download if
+/// it has none.
 pub const PRIVATE_PREFIX: &str = "/v1/private";
-/// Header: shows that the sender knows the key of a private blob. It is valid only in its own TLS session.
+/// Header: shows that the sender knows the key of a private blob. It is valid only in its own TLS
+/// session.
 pub const KEY_PROOF: &str = "darner-key-proof";
 /// Response header: the first piece of the run that is sent.
 pub const FIRST_PIECE: &str = "darner-first-piece";
@@ -49,17 +53,19 @@ pub const CONTENT_SIZE: &str = "darner-content-size";
 pub const THROTTLED: &str = "darner-throttled";
 /// Request header: the child's host id, by which a parent shares its upload queue fairly.
 pub const CHILD: &str = "darner-child";
-/// Request header for pieces that no client waits for: the parent serves other requests first. An availability request
-/// without it says that a client waits for all pieces.
+/// Request header for pieces that no client waits for: the parent serves other requests first. An
+/// availability request without it says that a client waits for all pieces.
 pub const BACKGROUND: &str = "darner-patient";
-/// Request header for pieces of a short range that a client waits for: the parent serves them first.
+/// Request header for pieces of a short range that a client waits for: the parent serves them
+/// first.
 pub const URGENT: &str = "darner-urgent";
 /// Request header: the child downloads into a window, and so needs its pieces soon.
 pub const WINDOW: &str = "darner-window";
-/// Request header for availability: a mirror that lacks the piece hashes of complete content does not compute them, and
-/// announces the pieces alone.
+/// Request header for availability: a mirror that lacks the piece hashes of complete content does
+/// not compute them, and announces the pieces alone.
 pub const KNOWN_HASHES: &str = "darner-known-hashes";
-/// Request header for availability: the child holds the content. A seed that lacks it fetches it from there, and signs its hashes.
+/// Request header for availability: the child holds the content. A seed that lacks it fetches it
+/// from there, and signs its hashes.
 pub const SIGN: &str = "darner-sign";
 /// Response header with status 503: milliseconds after which to retry.
 pub const BUSY_FOR: &str = "darner-busy-for-ms";
@@ -142,7 +148,8 @@ pub struct Availability {
 /// What a node knows of the nodes that read upstream, which may be several hops away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReaderReport {
-    /// What a reader has lately waited for most, and the age of that report. It shows that the reader is alive.
+    /// What a reader has lately waited for most, and the age of that report. It shows that the
+    /// reader is alive.
     pub wait: Option<(WaitCause, Duration)>,
     /// The time since a lease holder received a byte; `None` before the first.
     pub last_byte: Option<Duration>,
@@ -160,7 +167,8 @@ pub struct ResolveRequest {
     pub mode: ResolveMode,
     /// How long the registry told the sender to back off.
     pub backoff: Duration,
-    /// The receiver's share of the requests that a client may cause upstream. With 0 it joins a look-up that is under way.
+    /// The receiver's share of the requests that a client may cause upstream. With 0 it joins a
+    /// look-up that is under way.
     pub attempts: Option<u8>,
 }
 
@@ -254,13 +262,15 @@ pub enum FailureCause {
     InvalidResponse,
     #[error("the registry refuses access to public repositories")]
     RefusesAll,
-    /// A 401 that stands for a failure: it has an empty challenge, or `assume_down` names the registry.
+    /// A 401 that stands for a failure: it has an empty challenge, or `assume_down` names the
+    /// registry.
     #[error("the registry is down, and refuses requests")]
     RefusesWhileDown,
     /// Other nodes receive it as `NotContacted`, and so pass this node over.
     #[error("the registry refuses this node's address (403)")]
     RefusesNode,
-    /// The node's settings or its policy on addresses rule the registry out. No failure has this cause.
+    /// The node's settings or its policy on addresses rule the registry out. No failure has this
+    /// cause.
     #[error("the mirror may not contact the registry without an [[upstream]] for it")]
     NotContacted,
     /// A fault of a node or its settings, or a cause that this version does not know.
@@ -316,7 +326,8 @@ impl From<FailureCause> for LookupFailure {
 /// Upstream has refused what it may have served before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Withdrawal {
-    /// Anonymous clients were refused the repository; otherwise only the target of the look-up is affected.
+    /// Anonymous clients were refused the repository; otherwise only the target of the look-up is
+    /// affected.
     pub whole_repository: bool,
     /// Milliseconds since upstream's response.
     pub age_ms: u64,

@@ -20,7 +20,8 @@ pub type PieceHash = [u8; 32];
 /// Keeps these signatures apart from other uses of the same key.
 const CONTEXT: &[u8] = b"darner piece map v1\0";
 
-/// The most hashes that this node signs together. A whole run travels with each announcement of one of its pieces.
+/// The most hashes that this node signs together. A whole run travels with each announcement of one
+/// of its pieces.
 const MAX_RUN_LENGTH: usize = 512;
 
 /// What a node keeps with verified content, so that children can check its pieces.
@@ -52,10 +53,11 @@ pub struct PieceSigner {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TrustedSigners(pub HashMap<HostId, SigningKey>);
 
-/// The hosts whose signed hashes are trusted: the seeds, or in a cluster without seeds the `members` that have the content.
+/// The hosts whose signed hashes are trusted: the seeds, or in a cluster without seeds the
+/// `members` that have the content.
 ///
-/// Otherwise a claim to hold the content is not enough. A malicious node can claim that too, and its hashes would let wrong
-/// bytes reach a client before the whole digest is checked.
+/// Otherwise a claim to hold the content is not enough. A malicious node can claim that too, and
+/// its hashes would let wrong bytes reach a client before the whole digest is checked.
 pub fn trusted_hosts<T>(
     seeds: impl Iterator<Item = T>,
     members: impl Iterator<Item = T>,

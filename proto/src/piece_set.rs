@@ -269,7 +269,8 @@ pub fn ranges_to_wire(ranges: &[Range<u32>]) -> Vec<wire::PieceRange> {
         .collect()
 }
 
-/// Fails if a range is empty or ends past [`MAX_PIECES`], or if all together have more pieces than that.
+/// Fails if a range is empty or ends past [`MAX_PIECES`], or if all together have more pieces than
+/// that.
 pub fn ranges_from_wire(ranges: &[wire::PieceRange]) -> Result<Vec<Range<u32>>, Invalid> {
     let pieces: u64 = ranges.iter().map(|range| u64::from(range.count)).sum();
     if pieces > MAX_PIECES {

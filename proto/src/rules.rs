@@ -39,10 +39,11 @@ pub struct Rules {
     pub blocked: Vec<Blocked>,
 }
 
-/// Settings of one registry, or of all registries that match a pattern: a message that has been checked.
+/// Settings of one registry, or of all registries that match a pattern: a message that has been
+/// checked.
 ///
-/// Its options are the message's fields, read through `Deref`. So a new option needs a line here only if it has limits.
-/// URLs have no trailing slash.
+/// Its options are the message's fields, read through `Deref`. So a new option needs a line here
+/// only if it has limits. URLs have no trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpstreamRule {
     pub registry: RegistryPattern,
@@ -117,7 +118,8 @@ impl TryFrom<wire::Rules> for Rules {
         }
         let limits = rules.limits.unwrap_or_default();
         let limit = |rate: u64| (rate > 0).then_some(rate);
-        // Stored rules may have blocks that match nothing. These must not cost a node its other rules.
+        // Stored rules may have blocks that match nothing. These must not cost a node its other
+        // rules.
         let blocked = rules.blocked.iter().filter_map(|text| text.parse().ok());
         Ok(Self {
             upstreams,

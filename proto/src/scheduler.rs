@@ -186,8 +186,8 @@ pub enum ReturnReason {
     Reader,
 }
 
-/// Splits [`SchedulerMessage::Members`] into the usual owners, and the mirrors that take the seeds' place for registries that
-/// seeds do not contact. Without seeds, the mirrors are the usual owners.
+/// Splits [`SchedulerMessage::Members`] into the usual owners, and the mirrors that take the seeds'
+/// place for registries that seeds do not contact. Without seeds, the mirrors are the usual owners.
 pub fn split_owners(members: &[Host]) -> (Vec<Host>, Vec<Host>) {
     let has_seeds = members.iter().any(|host| host.role == Role::Seed);
     members
@@ -203,7 +203,8 @@ pub enum SchedulerMessage {
         /// The largest content that the scheduler accepts.
         max_size: u64,
     },
-    /// The seeds and some mirrors, among which each repository's owner is found. See [`split_owners`].
+    /// The seeds and some mirrors, among which each repository's owner is found. See
+    /// [`split_owners`].
     Members(Vec<Host>),
     /// The parents of a task; replaces those assigned before.
     Parents {
@@ -212,7 +213,8 @@ pub enum SchedulerMessage {
         parents: Vec<Parent>,
         /// The hosts whose piece maps are trusted.
         signers: Vec<(HostId, SigningKey)>,
-        /// Only mirrors hold the content and no node reads it, so no further host will sign its pieces.
+        /// Only mirrors hold the content and no node reads it, so no further host will sign its
+        /// pieces.
         mirrors_only: bool,
     },
     /// The node must read these pieces from upstream; no other node will.
@@ -297,7 +299,8 @@ pub struct Lease {
     pub ranges: Vec<Range<u32>>,
     /// The lease expires after this long without progress.
     pub expires_ms: u32,
-    /// In a trial: the bytes that the node is to read as fast as it can, also if upstream ignores the ranges.
+    /// In a trial: the bytes that the node is to read as fast as it can, also if upstream ignores
+    /// the ranges.
     pub trial_bytes: Option<u64>,
     pub repositories: Vec<Repository>,
 }

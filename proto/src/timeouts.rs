@@ -1,5 +1,5 @@
-//! How long one process of a cluster waits for another. The waits depend on each other across roles, so they stand together,
-//! and the compiler checks their order.
+//! How long one process of a cluster waits for another. The waits depend on each other across
+//! roles, so they stand together, and the compiler checks their order.
 
 use std::time::Duration;
 
@@ -20,21 +20,21 @@ pub const HANDSHAKE: Duration = millis(5000);
 pub const PROGRESS_REPORT: Duration = millis(500);
 /// A parent sends each child a frame.
 pub const FRAME_HEARTBEAT: Duration = millis(1000);
-/// How long nodes pass on a reader's report. Four hops cross a swarm of thousands. Without this limit a report would circle
-/// in the swarm forever.
+/// How long nodes pass on a reader's report. Four hops cross a swarm of thousands. Without this
+/// limit a report would circle in the swarm forever.
 pub const READER_REPORT_LIFETIME: Duration = millis(4000);
 
 // A scheduler waits for a node.
 
 /// Nodes send their Hello as soon as they are connected.
 pub const HELLO: Duration = millis(5000);
-/// Nodes send a heartbeat every 1.5 s. With tick resolution and latency added, a dead host disappears from all responses
-/// within five seconds.
+/// Nodes send a heartbeat every 1.5 s. With tick resolution and latency added, a dead host
+/// disappears from all responses within five seconds.
 pub const KEEP_ALIVE: Duration = millis(4500);
 /// A lease expires after this long without a report from its holder.
 pub const LEASE: Duration = millis(4000);
-/// For a disconnected node, before its pieces and its lease are read again. By then its children have reported what they got
-/// from it.
+/// For a disconnected node, before its pieces and its lease are read again. By then its children
+/// have reported what they got from it.
 pub const RECONNECT: Duration = millis(700);
 /// For the reader's next report, after the challenger of a trial has finished.
 pub const TRIAL_VERDICT: Duration = millis(700);
@@ -44,7 +44,8 @@ pub const SILENT_CHALLENGER: Duration = millis(5000);
 pub const STALLED_DISK: Duration = millis(12_000);
 /// For nodes to say whether they hold a content.
 pub const HOLDER_QUERY: Duration = millis(1000);
-/// For the scheduler's own answer about holders. Without an answer, a node asks the next scheduler too.
+/// For the scheduler's own answer about holders. Without an answer, a node asks the next scheduler
+/// too.
 pub const HOLDER_SEARCH: Duration = millis(800);
 
 // A node waits for a scheduler.
@@ -74,10 +75,11 @@ pub const AVAILABILITY_STREAM: Duration = millis(5000);
 pub const PIECE_PROGRESS: Duration = millis(2000);
 /// For a sign of life from one owner or holder, before the next one is asked.
 pub const OWNER_PROGRESS: Duration = millis(3000);
-/// For a piece that no parent offers, before the scheduler is asked whether windows have dropped it. By then each node that
-/// has the piece has reported it.
+/// For a piece that no parent offers, before the scheduler is asked whether windows have dropped
+/// it. By then each node that has the piece has reported it.
 pub const DROPPED_PIECE: Duration = millis(700);
-/// A window that reads upstream keeps its first piece this long, for nodes that start at about the same time.
+/// A window that reads upstream keeps its first piece this long, for nodes that start at about the
+/// same time.
 pub const WINDOW_START: Duration = millis(1000);
 /// A window's client waits this long for a node that falls behind the others.
 pub const SLOW_FOLLOWER: Duration = millis(1000);
@@ -85,16 +87,18 @@ pub const SLOW_FOLLOWER: Duration = millis(1000);
 pub const FINISHED_WINDOW: Duration = millis(10_000);
 /// For a trusted piece map. After that, an untrusted one is better than none.
 pub const TRUSTED_HASHES: Duration = millis(1500);
-/// For the end of a read that delays a client. Then it is cancelled, unless a child says that a client waits for it.
+/// For the end of a read that delays a client. Then it is cancelled, unless a child says that a
+/// client waits for it.
 pub const READ_IN_THE_WAY: Duration = millis(250);
-/// A file's lease holder waits this long for the URL. A node that wants the file subscribes within moments and sends it.
+/// A file's lease holder waits this long for the URL. A node that wants the file subscribes within
+/// moments and sends it.
 pub const FILE_URL: Duration = millis(3000);
 /// For a node's record of a name; short, since it only reads its store.
 pub const HELD_RECORD: Duration = millis(1000);
 /// For a node's claims about a public tag. A later claim is missed, although it may be the newest.
 pub const TAG_CLAIMS: Duration = millis(1900);
-/// For a manifest from a mirror, a private one from a seed, or the first record from any holder. It leaves time to fall
-/// back to upstream.
+/// For a manifest from a mirror, a private one from a seed, or the first record from any holder. It
+/// leaves time to fall back to upstream.
 pub const PEER_MANIFEST: Duration = millis(3000);
 
 // A look-up waits.
@@ -103,7 +107,8 @@ pub const PEER_MANIFEST: Duration = millis(3000);
 pub const PROBE_AFTER_WAIT: Duration = millis(1000);
 /// For the owners together, before this node sends the registry a `HEAD` too.
 pub const OWNER_LOOKUP: Duration = millis(3000);
-/// For a probe's response, and for that to a request for a list or a model if the cluster holds one.
+/// For a probe's response, and for that to a request for a list or a model if the cluster holds
+/// one.
 pub const SLOW_REGISTRY: Duration = millis(5000);
 /// For the registry's response, if the cluster holds the name. A slower registry counts as failed.
 pub const HELD_NAME: Duration = millis(25_000);
@@ -143,7 +148,8 @@ pub const UNCONFIRMED_PROGRESS: Duration = millis(180_000);
 
 /// For any sign of a reader or parent, while its own reads fail.
 pub const NO_SOURCE: Duration = millis(30_000);
-/// For a byte from a silent registry. containerd waits five minutes, and other runtimes have no deadline.
+/// For a byte from a silent registry. containerd waits five minutes, and other runtimes have no
+/// deadline.
 pub const SILENT_REGISTRY: Duration = millis(240_000);
 /// For a byte, while a limit or this node's disk is the cause.
 pub const EXCUSED_WAIT: Duration = millis(900_000);

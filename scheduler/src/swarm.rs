@@ -1,5 +1,5 @@
-//! The scheduler's decisions, as a state machine. Pure: [`SchedulerState::apply`] takes an event and returns actions, and
-//! the driver does the I/O.
+//! The scheduler's decisions, as a state machine. Pure: [`SchedulerState::apply`] takes an event
+//! and returns actions, and the driver does the I/O.
 //!
 //! ```text
 //! session: --(Hello)--> listing --(Inventory listed)--> listed
@@ -60,16 +60,19 @@ use trials::Trials;
 
 /// The interval between ticks, and so the resolution of all timers.
 pub const TICK: Duration = Duration::from_millis(100);
-/// The longest interval between ticks. They go on while nothing is due, to notice a pause of the process.
+/// The longest interval between ticks. They go on while nothing is due, to notice a pause of the
+/// process.
 const IDLE_TICK: Duration = Duration::from_millis(1500);
-/// While [`SchedulerState::is_behind`], the driver sends [`SchedulerEvent::CatchUp`] after this long without
-/// another event.
+/// While [`SchedulerState::is_behind`], the driver sends [`SchedulerEvent::CatchUp`] after this
+/// long without another event.
 pub const CATCH_UP_DELAY: Duration = Duration::from_millis(1);
 /// Further nodes are refused, which bounds all per-node state.
 const MAX_HOSTS: usize = 20_000;
-/// A gap this long between ticks means that this process was paused, so keep-alive timers are reset.
+/// A gap this long between ticks means that this process was paused, so keep-alive timers are
+/// reset.
 const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_millis(2500);
-/// An overloaded scheduler sees heartbeats late. It extends the keep-alive timeout by its lag, up to this limit.
+/// An overloaded scheduler sees heartbeats late. It extends the keep-alive timeout by its lag, up
+/// to this limit.
 const MAX_LAG: Duration = Duration::from_secs(30);
 
 /// One stream of one node. Numbers are never used twice.
@@ -140,8 +143,8 @@ pub struct SchedulerOptions {
     pub scheduler: HostId,
     /// No lease is granted before this long after the start.
     pub settle: Duration,
-    /// The first lease number. It must exceed all numbers granted before a restart, which are not stored. Unix
-    /// milliseconds work, because no scheduler sustains a thousand leases a second.
+    /// The first lease number. It must exceed all numbers granted before a restart, which are not
+    /// stored. Unix milliseconds work, because no scheduler sustains a thousand leases a second.
     pub first_lease: u64,
 }
 
@@ -309,7 +312,8 @@ impl SchedulerState {
             Some(true) => {}
         }
         match message {
-            // `apply` handles Hello; a heartbeat, with or without a load, only resets the keep-alive timer.
+            // `apply` handles Hello; a heartbeat, with or without a load, only resets the
+            // keep-alive timer.
             NodeMessage::Hello { .. } | NodeMessage::Heartbeat => {}
             NodeMessage::Inventory { keys, listed } => self.holds(session, &keys, listed),
             NodeMessage::Withdraw(keys) => self.withdrawn(session, &keys),
@@ -387,7 +391,8 @@ impl SchedulerState {
         self.reputation.prune(self.now);
         self.tick_searches();
         self.tick_leases();
-        // The pieces of a challenger whose lease has expired go back to the reader, before they are leased anew.
+        // The pieces of a challenger whose lease has expired go back to the reader, before they are
+        // leased anew.
         self.tick_trials();
         self.maintain_tasks();
     }

@@ -1,5 +1,5 @@
-//! Bounds the scheduler's memory per host and content. Only the state machine is measured, without connections,
-//! messages and allocator overhead; `e2e/bench scheduler` measures the process.
+//! Bounds the scheduler's memory per host and content. Only the state machine is measured, without
+//! connections, messages and allocator overhead; `e2e/bench scheduler` measures the process.
 //!
 //! This is a single test, because the allocator counts all threads of the program.
 
@@ -27,8 +27,8 @@ const HOSTS_PER_TASK: u64 = 10;
 const DOWNLOADS: u64 = 3;
 const PIECES: u32 = 2000;
 
-/// Memory budgets in bytes: per complete holding; per running download, excluding its piece set; and per content being
-/// downloaded, excluding two bytes per piece.
+/// Memory budgets in bytes: per complete holding; per running download, excluding its piece set;
+/// and per content being downloaded, excluding two bytes per piece.
 const PER_HOLDING: usize = 16;
 const PER_DOWNLOAD: usize = 300;
 const PER_CONTENT: usize = 2400;

@@ -35,8 +35,8 @@ impl Backoff {
         self.until.is_none_or(|until| until <= now)
     }
 
-    /// Notes a failure at `now`: the next attempt waits for the next of `pauses`. Attempts that fail together count as one
-    /// failure.
+    /// Notes a failure at `now`: the next attempt waits for the next of `pauses`. Attempts that
+    /// fail together count as one failure.
     pub fn failed(&mut self, now: Instant, pauses: Pauses) {
         if self.is_over(now) {
             self.length = pauses.after(self.length);

@@ -1,7 +1,8 @@
 //! Common moments for periodic work, so that the process wakes once for all of it.
 //!
-//! A timer costs two or three wake-ups, however little its task does. So periodic tasks end their pauses a little early, on a
-//! *beat*: a multiple of one of a few intervals since the start of the process.
+//! A timer costs two or three wake-ups, however little its task does. So periodic tasks end their
+//! pauses a little early, on a *beat*: a multiple of one of a few intervals since the start of the
+//! process.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use tokio::time::{self, Instant, Sleep};
 
 use crate::simulation;
 
-/// Each is a multiple of the next. The first is the interval of an idle node's heartbeats to its schedulers.
+/// Each is a multiple of the next. The first is the interval of an idle node's heartbeats to its
+/// schedulers.
 const INTERVALS: [Duration; 3] = [
     Duration::from_millis(1500),
     Duration::from_millis(500),

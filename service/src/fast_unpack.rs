@@ -1,8 +1,9 @@
 //! The protocol between a mirror and `darner fast-unpack`, which unpacks layers for containerd.
 //!
-//! The mirror connects to that process's Unix socket, and sends one [`UnpackRequest`] on each connection. A message is JSON
-//! after its length in four bytes. Either end closes the connection at a message that it does not know, and containerd then
-//! unpacks the image itself. Unknown fields are ignored.
+//! The mirror connects to that process's Unix socket, and sends one [`UnpackRequest`] on each
+//! connection. A message is JSON after its length in four bytes. Either end closes the connection
+//! at a message that it does not know, and containerd then unpacks the image itself. Unknown fields
+//! are ignored.
 
 use std::io;
 use std::time::Duration;
@@ -35,7 +36,8 @@ pub enum UnpackRequest {
     Ping,
     /// A client is waiting for this image config. Closing the connection cancels the work.
     Image { config: String },
-    /// The layer of an [`UnpackEvent::Fetch`] follows from `offset`, up to the end of the connection.
+    /// The layer of an [`UnpackEvent::Fetch`] follows from `offset`, up to the end of the
+    /// connection.
     Layer { id: u64, offset: u64 },
 }
 
@@ -43,7 +45,8 @@ pub enum UnpackRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UnpackEvent {
-    /// containerd will remove these layers of the image when its pull ends, and keep the others. Precedes every `Fetch`.
+    /// containerd will remove these layers of the image when its pull ends, and keep the others.
+    /// Precedes every `Fetch`.
     Discards { layers: Vec<Digest> },
     /// The mirror may begin before `offset`.
     Fetch {
@@ -64,7 +67,8 @@ pub enum UnpackEvent {
     },
 }
 
-/// The layers for which the node had no snapshot. One that the process unpacks for another pull counts only there.
+/// The layers for which the node had no snapshot. One that the process unpacks for another pull
+/// counts only there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerCounts {
     pub unpacked: u64,
@@ -88,7 +92,8 @@ pub enum UnpackObstacle {
     Shared,
     /// The process or containerd is missing or stuck.
     Unavailable,
-    /// For [`UnpackRequest::Check`], only what is no fault: another snapshotter or path, SELinux or a user namespace.
+    /// For [`UnpackRequest::Check`], only what is no fault: another snapshotter or path, SELinux or
+    /// a user namespace.
     UnsuitableNode,
     UnusualImage,
     #[serde(other)]

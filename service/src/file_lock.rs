@@ -2,8 +2,8 @@
 
 use std::fs::File;
 
-/// Holds a locked file, and unlocks it when dropped. Closing is not enough: a child process that another thread has
-/// just forked shares the lock until it runs its program.
+/// Holds a locked file, and unlocks it when dropped. Closing is not enough: a child process that
+/// another thread has just forked shares the lock until it runs its program.
 #[derive(Debug)]
 pub struct FileLock(pub File);
 

@@ -1,8 +1,9 @@
 //! Readiness: the process is ready if every registered part is.
 //!
-//! A *degraded* part works, but lacks something that an operator should fix. The process stays ready, so that clients
-//! are not sent elsewhere. Parts report this themselves, or a check finds it on demand ([`ProcessHealth::add_check`]).
-//! A *note* ([`is_note`]) is shown to operators too, but changes no metric, event or exit status.
+//! A *degraded* part works, but lacks something that an operator should fix. The process stays
+//! ready, so that clients are not sent elsewhere. Parts report this themselves, or a check finds it
+//! on demand ([`ProcessHealth::add_check`]). A *note* ([`is_note`]) is shown to operators too, but
+//! changes no metric, event or exit status.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -118,7 +119,8 @@ impl ProcessHealth {
         found.collect()
     }
 
-    /// Returns a function that lists the degraded parts and then the notes, without keeping them alive.
+    /// Returns a function that lists the degraded parts and then the notes, without keeping them
+    /// alive.
     pub fn shortcomings(&self) -> impl Fn() -> Vec<Shortcoming> + Send + Sync + 'static {
         let (parts, checks) = (Arc::downgrade(&self.parts), Arc::downgrade(&self.checks));
         move || {

@@ -1,8 +1,10 @@
-//! Facts about Kubernetes objects, for code that needs no client. The client is in `service/kubernetes`.
+//! Facts about Kubernetes objects, for code that needs no client. The client is in
+//! `service/kubernetes`.
 
 use std::collections::BTreeMap;
 
-/// Whether this process runs in a pod, where a remedy is a value of the chart. The kubelet sets this variable in every container.
+/// Whether this process runs in a pod, where a remedy is a value of the chart. The kubelet sets
+/// this variable in every container.
 pub fn is_in_pod() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }

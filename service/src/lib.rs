@@ -1,7 +1,9 @@
-//! What every process of Darner has: logs, metrics, traces, health, ordered shutdown, the clock and TCP.
+//! What every process of Darner has: logs, metrics, traces, health, ordered shutdown, the clock and
+//! TCP.
 //!
-//! Settings, identity, the manager's client, gossip, and the clients for Kubernetes and OpenTelemetry are crates of their own in this
-//! folder. None of them depends on the mirror, the scheduler or the manager.
+//! Settings, identity, the manager's client, gossip, and the clients for Kubernetes and
+//! OpenTelemetry are crates of their own in this folder. None of them depends on the mirror, the
+//! scheduler or the manager.
 
 pub mod access;
 pub mod backoff;

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use darner_proto::id::Role;
 
-/// Whether a member has joined with this data directory. If this user cannot read that, it counts as joined.
+/// Whether a member has joined with this data directory. If this user cannot read that, it counts
+/// as joined.
 pub fn has_joined(member: Role, data_dir: &Path) -> bool {
     let files = [certificate_of, configuration_of].map(|path| path(member, data_dir));
     files.iter().any(|it| it.try_exists().unwrap_or(true))

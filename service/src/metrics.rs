@@ -1,4 +1,5 @@
-//! The metrics of the process: all of them in the Prometheus text format, and some as a node's [`Figures`].
+//! The metrics of the process: all of them in the Prometheus text format, and some as a node's
+//! [`Figures`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,8 +16,9 @@ mod classic;
 pub mod new_series;
 mod process;
 
-/// Declares a struct of metrics. A field is `name: Type = ("metric_name", "help")`, with the initial value as a third part
-/// if the type has no default. A field without a name and help is no metric.
+/// Declares a struct of metrics. A field is `name: Type = ("metric_name", "help")`, with the
+/// initial value as a third part if the type has no default. A field without a name and help is no
+/// metric.
 ///
 /// `registered` creates the struct and registers its metrics. Nothing exports those of `default`.
 #[macro_export]
@@ -99,7 +101,8 @@ impl Default for MetricsRegistry {
 }
 
 impl MetricsRegistry {
-    /// Registers a single metric. [`metrics!`](crate::metrics!) declares several. Clones of `M` must share their values.
+    /// Registers a single metric. [`metrics!`](crate::metrics!) declares several. Clones of `M`
+    /// must share their values.
     pub fn add<M: Metric + Clone + Default>(&self, name: &str, help: &str) -> M {
         let metric = M::default();
         self.register(|registry| registry.register(name, help, metric.clone()));
@@ -110,12 +113,14 @@ impl MetricsRegistry {
         add(&mut self.registry.lock())
     }
 
-    /// Has `update` set gauges whose values are derived from other state. No scrape sees an update that is half done.
+    /// Has `update` set gauges whose values are derived from other state. No scrape sees an update
+    /// that is half done.
     pub fn before_each_scrape(&self, update: impl Fn() + Send + 'static) {
         self.updaters.lock().push(GaugeUpdater(Box::new(update)));
     }
 
-    /// Has `read` fill in its part of [`MetricsRegistry::figures`] from `metrics`, whose clones must share their values.
+    /// Has `read` fill in its part of [`MetricsRegistry::figures`] from `metrics`, whose clones
+    /// must share their values.
     pub fn add_figures<M: Clone + Send + 'static>(&self, metrics: &M, read: fn(&M, &mut Figures)) {
         let metrics = metrics.clone();
         let reader = FiguresReader(Box::new(move |figures| read(&metrics, figures)));

@@ -41,8 +41,8 @@ pub fn read(path: &Path) -> Result<String, TextFileError> {
     text_file::read_lossy(path).map(|text| tidy(&text))
 }
 
-/// Puts each boundary on a line of its own. Parsers skip a section that begins within a line, which is
-/// where `cat` puts it after a file without a final newline, or that is indented.
+/// Puts each boundary on a line of its own. Parsers skip a section that begins within a line, which
+/// is where `cat` puts it after a file without a final newline, or that is indented.
 pub fn tidy(text: &str) -> String {
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     let lines = text.lines().map(str::trim);

@@ -1,7 +1,8 @@
 //! The protocol between a mirror and `darner unpacker`, which alone may use the container runtime.
 //!
-//! The unpacker serves one connection of its Unix socket at a time. It sends a greeting, reads the name of an image, and
-//! answers `ok` or an error, each in one line. So a mirror that gives up while it is queued causes no pull.
+//! The unpacker serves one connection of its Unix socket at a time. It sends a greeting, reads the
+//! name of an image, and answers `ok` or an error, each in one line. So a mirror that gives up
+//! while it is queued causes no pull.
 
 use std::io;
 use std::path::Path;

@@ -1,5 +1,6 @@
-//! Makes text safe for a terminal. What a registry, a hub, a file server or a node sends may contain escape sequences,
-//! and line breaks that would make the rest look like a message of this program.
+//! Makes text safe for a terminal. What a registry, a hub, a file server or a node sends may
+//! contain escape sequences, and line breaks that would make the rest look like a message of this
+//! program.
 
 /// `text` on one line, without control characters.
 pub fn printable(text: &str) -> String {

@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Writes `bytes` to `path` with mode 0600. A crash leaves the old file or the new one: it is written
-/// to a temporary file, synced and renamed, and the directory is synced.
+/// Writes `bytes` to `path` with mode 0600. A crash leaves the old file or the new one: it is
+/// written to a temporary file, synced and renamed, and the directory is synced.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut partial = path.to_owned();
     partial.add_extension("new");

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use crate::text_file::{self, TextFileError};
 
-/// A password or token. `Debug` prints asterisks; only [`Secret::reveal`] returns the value, so that
-/// all uses can be found.
+/// A password or token. `Debug` prints asterisks; only [`Secret::reveal`] returns the value, so
+/// that all uses can be found.
 #[derive(Clone)]
 pub struct Secret(String);
 
@@ -15,7 +15,8 @@ impl Secret {
         Self(value.into())
     }
 
-    /// Reads the secret in a file, without the white space that editors and shells leave at its end.
+    /// Reads the secret in a file, without the white space that editors and shells leave at its
+    /// end.
     ///
     /// # Errors
     /// The file cannot be read, or is empty.

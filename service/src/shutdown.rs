@@ -1,9 +1,9 @@
 //! Ordered shutdown of the process.
 //!
-//! A process stops in this order: it is no longer ready; it accepts no new connections; it withdraws
-//! what it announced; running requests may finish within the grace period; the rest is cancelled.
-//! [`ProcessShutdown`] signals the two phases (`draining`, `cancelled`) and tracks all tasks, so that none
-//! outlives the process part that started it.
+//! A process stops in this order: it is no longer ready; it accepts no new connections; it
+//! withdraws what it announced; running requests may finish within the grace period; the rest is
+//! cancelled. [`ProcessShutdown`] signals the two phases (`draining`, `cancelled`) and tracks all
+//! tasks, so that none outlives the process part that started it.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,15 +23,17 @@ pub struct ProcessShutdown {
 }
 
 impl ProcessShutdown {
-    /// Runs `task` as part of the process. The task should end soon after [`ProcessShutdown::draining`],
-    /// or after it finished what it serves. It inherits the caller's current span.
+    /// Runs `task` as part of the process. The task should end soon after
+    /// [`ProcessShutdown::draining`], or after it finished what it serves. It inherits the caller's
+    /// current span.
     #[allow(clippy::disallowed_methods, reason = "the one place that spawns")]
     pub fn spawn<F>(&self, task: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        // Boxed, because tokio's code for a task is otherwise compiled again for each caller's future.
+        // Boxed, because tokio's code for a task is otherwise compiled again for each caller's
+        // future.
         let task: Pin<Box<dyn Future<Output = F::Output> + Send>> = Box::pin(task);
         let task = TraceParent::current().scope(task);
         tokio::spawn(self.tracker.track_future(task))

@@ -1,8 +1,9 @@
 //! Lets a test run several nodes in one process, each on a tokio runtime with a paused clock.
 //!
-//! A paused clock moves on whenever its runtime is idle, so a node must not wait for a real socket or for a thread of its own.
-//! A test therefore gives each thread of a node a [`SimulatedHost`]. The wall clock, TCP, the requests to registries and
-//! [`crate::threads`] look for one. The binary never sets one.
+//! A paused clock moves on whenever its runtime is idle, so a node must not wait for a real socket
+//! or for a thread of its own. A test therefore gives each thread of a node a [`SimulatedHost`].
+//! The wall clock, TCP, the requests to registries and [`crate::threads`] look for one. The binary
+//! never sets one.
 
 use std::cell::RefCell;
 use std::fmt::Debug;

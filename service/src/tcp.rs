@@ -1,4 +1,5 @@
-//! Opens TCP connections. A slow name server or a dead address does not use up the time of an address that works.
+//! Opens TCP connections. A slow name server or a dead address does not use up the time of an
+//! address that works.
 
 mod connection;
 
@@ -28,7 +29,8 @@ pub async fn connect(host: &str, port: u16, limit: Duration) -> io::Result<TcpCo
     Ok(stream)
 }
 
-/// Connects to the address that accepts first. All attempts start within the first third of `limit`.
+/// Connects to the address that accepts first. All attempts start within the first third of
+/// `limit`.
 pub async fn first_to_accept(
     addresses: &[SocketAddr],
     limit: Duration,

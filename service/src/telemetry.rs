@@ -1,8 +1,8 @@
-//! Logging to standard error: lines of text on a terminal, else one JSON object per line. Panics are
-//! logged too.
+//! Logging to standard error: lines of text on a terminal, else one JSON object per line. Panics
+//! are logged too.
 //!
-//! The names `timestamp`, `level`, `target` and `message` are stable; the fields of an event are beside
-//! them. Callers must not log credentials.
+//! The names `timestamp`, `level`, `target` and `message` are stable; the fields of an event are
+//! beside them. Callers must not log credentials.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::error::Error;
@@ -113,7 +113,8 @@ where
             filter: filter.to_owned(),
             source,
         })?;
-    // The Kubernetes client logs responses that it cannot parse, which may hold Secrets. Its callers log its errors.
+    // The Kubernetes client logs responses that it cannot parse, which may hold Secrets. Its
+    // callers log its errors.
     let filter = filter.and(filter_fn(|event| {
         !event.target().starts_with("kube_client")
     }));

@@ -1,12 +1,12 @@
-//! Text files in UTF-8, with or without a byte-order mark, or in UTF-16 with one, as Windows programs
-//! write it.
+//! Text files in UTF-8, with or without a byte-order mark, or in UTF-16 with one, as Windows
+//! programs write it.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Settings, secrets and certificate bundles are smaller; a device or a file named by mistake may not
-/// be.
+/// Settings, secrets and certificate bundles are smaller; a device or a file named by mistake may
+/// not be.
 const MAX_BYTES: u64 = 1 << 20;
 
 /// Why the text of a file cannot be used. The messages follow the path of the file.
@@ -40,7 +40,8 @@ pub fn read(path: &Path) -> Result<String, TextFileError> {
     }
 }
 
-/// Like [`read`], but replaces invalid characters with U+FFFD, for files with comments in any encoding.
+/// Like [`read`], but replaces invalid characters with U+FFFD, for files with comments in any
+/// encoding.
 pub(crate) fn read_lossy(path: &Path) -> Result<String, TextFileError> {
     read_from(File::open(path)?)
 }

@@ -1,7 +1,8 @@
 //! Measures how much CPU time a process gets, and how much it waits for.
 //!
-//! The kernel counts how long each thread has run, and how long it has waited on a run queue. That works with both
-//! versions of cgroups, and needs no permissions. Without those counters the process never counts as starved.
+//! The kernel counts how long each thread has run, and how long it has waited on a run queue. That
+//! works with both versions of cgroups, and needs no permissions. Without those counters the
+//! process never counts as starved.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -16,8 +17,9 @@ pub struct ThreadTimes {
 }
 
 impl ThreadTimes {
-    /// Whether the process lacked CPU time in an interval of this length. Threads also queue behind each other, and briefly after
-    /// each wake-up. So it counts only if they were queued for most of it, and for much longer than they ran.
+    /// Whether the process lacked CPU time in an interval of this length. Threads also queue behind
+    /// each other, and briefly after each wake-up. So it counts only if they were queued for most
+    /// of it, and for much longer than they ran.
     pub fn is_starved(self, interval: u64) -> bool {
         self.queued > interval / 4 * 3 && self.queued > 4 * self.running
     }

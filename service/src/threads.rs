@@ -1,5 +1,5 @@
-//! Runs blocking work on a thread of its own. On a [simulated host](crate::simulation) the runtime does that work instead,
-//! since its clock would not wait for the thread.
+//! Runs blocking work on a thread of its own. On a [simulated host](crate::simulation) the runtime
+//! does that work instead, since its clock would not wait for the thread.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
@@ -9,10 +9,12 @@ use tokio::sync::oneshot;
 
 use crate::simulation;
 
-/// Runs work that needs megabytes for a moment, and is repeated often. Returns `None` if no thread can be started, or `work` panics.
+/// Runs work that needs megabytes for a moment, and is repeated often. Returns `None` if no thread
+/// can be started, or `work` panics.
 ///
-/// The allocator keeps freed memory for each thread. In the pool for blocking work each repetition meets another thread, so a
-/// busy node would hold that memory dozens of times. A thread that ends gives it back.
+/// The allocator keeps freed memory for each thread. In the pool for blocking work each repetition
+/// meets another thread, so a busy node would hold that memory dozens of times. A thread that ends
+/// gives it back.
 pub async fn on_own_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,

@@ -1,12 +1,16 @@
-//! Traces for OpenTelemetry: one trace follows a pull from the client through the mirror to its parents and the seed.
+//! Traces for OpenTelemetry: one trace follows a pull from the client through the mirror to its
+//! parents and the seed.
 //!
-//! Each task has a *current span*, which [`TraceSpan::scope`] sets and spawned tasks inherit. A new span is its child.
-//! Until [`recorder::install`] has turned traces on, no function here allocates or formats anything.
+//! Each task has a *current span*, which [`TraceSpan::scope`] sets and spawned tasks inherit. A new
+//! span is its child. Until [`recorder::install`] has turned traces on, no function here allocates
+//! or formats anything.
 //!
-//! A span gets its ids only when they are needed: for a header, for a link, or at its end. So work that has started
-//! without a request can still become part of that request's trace: see [`orphans`].
+//! A span gets its ids only when they are needed: for a header, for a link, or at its end. So work
+//! that has started without a request can still become part of that request's trace: see
+//! [`orphans`].
 //!
-//! Callers must not put credentials, URLs or the texts of errors into a span. An error's text may quote a signed URL.
+//! Callers must not put credentials, URLs or the texts of errors into a span. An error's text may
+//! quote a signed URL.
 //!
 //! Requests between nodes carry `traceparent`, except those for pieces.
 
@@ -73,7 +77,8 @@ impl TraceSpan {
         Self::new(TraceParent::current, SpanKind::Internal, name)
     }
 
-    /// Starts the span of a request that this process serves, in the trace that its `headers` name or in a new one.
+    /// Starts the span of a request that this process serves, in the trace that its `headers` name
+    /// or in a new one.
     pub fn server(method: &Method, operation: &str, headers: &HeaderMap) -> Self {
         let parent = || {
             let remote = RECORDER
@@ -84,7 +89,8 @@ impl TraceSpan {
         Self::of_request(parent, SpanKind::Server, method, operation)
     }
 
-    /// Starts the span of a request to another member, and names it in `headers`. Does nothing without a current span.
+    /// Starts the span of a request to another member, and names it in `headers`. Does nothing
+    /// without a current span.
     pub fn client(method: &Method, operation: &str, headers: &mut HeaderMap) -> Self {
         let parent = TraceParent::current();
         if parent.0.is_none() {
@@ -144,7 +150,8 @@ impl TraceSpan {
         self.as_parent().count(key, amount);
     }
 
-    /// Marks the span as failed. `kind` is a word or an enum without text, never an error's message.
+    /// Marks the span as failed. `kind` is a word or an enum without text, never an error's
+    /// message.
     pub fn fail(&self, kind: impl Debug) {
         self.as_parent().fail(kind);
     }

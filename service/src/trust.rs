@@ -1,9 +1,9 @@
 //! Verifies a server by the certificates that the operator has listed.
 //!
-//! Many small registries use one self-signed CA certificate, as `openssl req -x509` creates it, as their server
-//! certificate. RFC 5280 chain validation rejects that. Go programs, and so other registry clients, accept it if it is
-//! listed as trusted. So does this module, if it is exactly the listed certificate, matches the name, and is within its
-//! validity period.
+//! Many small registries use one self-signed CA certificate, as `openssl req -x509` creates it, as
+//! their server certificate. RFC 5280 chain validation rejects that. Go programs, and so other
+//! registry clients, accept it if it is listed as trusted. So does this module, if it is exactly
+//! the listed certificate, matches the name, and is within its validity period.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! A client of the manager's API, with the token of `darner login` or of the environment, or at the manager's local socket.
+//! A client of the manager's API, with the token of `darner login` or of the environment, or at the
+//! manager's local socket.
 
 use std::error::Error;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -197,8 +198,8 @@ impl ManagerApiClient {
         })
     }
 
-    /// A client with the token of the given login file, else of the environment, else of the default login file. Without
-    /// any, it uses the socket of a manager on this host.
+    /// A client with the token of the given login file, else of the environment, else of the
+    /// default login file. Without any, it uses the socket of a manager on this host.
     pub(super) fn logged_in(file: Option<&Path>) -> Result<Self, ClientError> {
         if file.is_none() && login_variables::are_set() {
             let (manager, token) = login_variables::read().map_err(ClientError::BadToken)?;
@@ -402,7 +403,8 @@ impl LoginFile {
     }
 }
 
-/// The directory in an environment variable. Relative paths are ignored, as the XDG specification demands.
+/// The directory in an environment variable. Relative paths are ignored, as the XDG specification
+/// demands.
 pub(super) fn env_directory(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os(name).map(PathBuf::from);
     path.filter(|path| path.is_absolute())

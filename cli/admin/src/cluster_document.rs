@@ -35,7 +35,8 @@ pub(super) const CLUSTERS: ApiCollection<StoredCluster> = ApiCollection {
     },
 };
 
-/// Changes the writable parts of a cluster. `change` edits JSON, so that the fields of a later manager survive.
+/// Changes the writable parts of a cluster. `change` edits JSON, so that the fields of a later
+/// manager survive.
 pub(super) async fn edit(
     api: &ApiSession,
     name: &str,
@@ -78,7 +79,8 @@ pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientErr
     Ok(())
 }
 
-/// The manager checks the other fields, since it may know more of them.  A wrong password is named here, so that no error quotes it.
+/// The manager checks the other fields, since it may know more of them. A wrong password is named
+/// here, so that no error quotes it.
 fn parse(text: &str) -> Result<Vec<Value>, String> {
     let clusters = documents(text)?
         .into_iter()
@@ -132,7 +134,8 @@ fn documents(text: &str) -> Result<Vec<Value>, String> {
     }
 }
 
-/// A JSON template with an unset variable gives `{"upload": }`. YAML takes that for null, which would lift the limit.
+/// A JSON template with an unset variable gives `{"upload": }`. YAML takes that for null, which
+/// would lift the limit.
 fn check_syntax(text: &str) -> Result<(), String> {
     let mut open = Vec::new();
     for event in Parser::new_from_str(text) {

@@ -1,5 +1,5 @@
-//! `darner cluster`: groups hosts with their schedulers and seeds. The settings for their nodes are in
-//! [`super::rules`].
+//! `darner cluster`: groups hosts with their schedulers and seeds. The settings for their nodes are
+//! in [`super::rules`].
 
 use std::path::PathBuf;
 
@@ -24,8 +24,8 @@ pub enum ClusterSubcommand {
     List,
     /// Create a cluster, or replace the rule for its hosts
     ///
-    /// A host must match every kind of option that is given: one of the networks, one of the ids, and all of the
-    /// labels. `*` matches anything.
+    /// A host must match every kind of option that is given: one of the networks, one of the ids,
+    /// and all of the labels. `*` matches anything.
     Set(ClusterSetArgs),
     /// Show the settings for the nodes of a cluster
     Show {
@@ -38,13 +38,15 @@ pub enum ClusterSubcommand {
         /// The file, or - for standard input
         file: PathBuf,
     },
-    /// Limit the bytes per second of each node, such as 50MiB; a limit that is not given stays as it is
+    /// Limit the bytes per second of each node, such as 50MiB; a limit that is not given stays as
+    /// it is
     Limit(rules::ClusterLimitArgs),
     /// Block images and layers, so that no node serves them
     Block(rules::ClusterBlockArgs),
     /// Show the settings of a registry; with options, change only those
     Registry(Box<rules::ClusterRegistryArgs>),
-    /// Remove a cluster; its hosts move to the next one that they match. `default` stays, without settings
+    /// Remove a cluster; its hosts move to the next one that they match. `default` stays, without
+    /// settings
     #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The cluster

@@ -92,7 +92,8 @@ impl ApiSession {
         self.client.json(request.json(body)).await
     }
 
-    /// Reads an item, and sends the body that `change` makes of it. Fails if the item was modified in between.
+    /// Reads an item, and sends the body that `change` makes of it. Fails if the item was modified
+    /// in between.
     pub(super) async fn update<T: DeserializeOwned, Body: Serialize>(
         &self,
         collection: &ApiCollection<T>,

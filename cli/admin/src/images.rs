@@ -147,7 +147,8 @@ enum SingularImageSubcommand {
 
 #[derive(Debug, Default, Args)]
 struct ImageListArgs {
-    /// Only images whose registry/repository:tag contains this; or a name with a digest, NAME@DIGEST
+    /// Only images whose registry/repository:tag contains this; or a name with a digest,
+    /// NAME@DIGEST
     #[arg(value_name = "NAME", add = live_names::images())]
     name: Option<String>,
     /// Only images with a manifest, an index or a layer of this digest
@@ -159,14 +160,16 @@ struct ImageListArgs {
     /// Only the images of darner import. Without a manager, only these are listed
     #[arg(long, conflicts_with_all = ["digest", "node"])]
     imported: bool,
-    /// Predict which images a new node could pull if the registries failed now. Exit status 3 unless all of them
+    /// Predict which images a new node could pull if the registries failed now. Exit status 3
+    /// unless all of them
     #[arg(long, conflicts_with_all = ["digest", "node", "imported"])]
     outage: bool,
 }
 
 #[derive(Debug, Args)]
 struct ImageDigestArg {
-    /// The digest of a manifest (the first digits are enough) or of an index, or a name such as debian:12 or hf://team/model
+    /// The digest of a manifest (the first digits are enough) or of an index, or a name such as
+    /// debian:12 or hf://team/model
     #[arg(add = live_names::images())]
     digest: String,
 }
@@ -177,9 +180,10 @@ enum ImagesSubcommand {
     Show(ImageDigestArg),
     /// Remove an image from every node
     ///
-    /// Each node removes the manifest and the layers that no other image needs, at once or when it is up again. The
-    /// digest of an index removes the images of all its platforms. An imported image is removed by its name, or by
-    /// NAME@DIGEST, and cannot be brought back. If a pin has the image, remove that pin first, or nodes load it again.
+    /// Each node removes the manifest and the layers that no other image needs, at once or when it
+    /// is up again. The digest of an index removes the images of all its platforms. An imported
+    /// image is removed by its name, or by NAME@DIGEST, and cannot be brought back. If a pin has
+    /// the image, remove that pin first, or nodes load it again.
     Rm {
         #[command(flatten)]
         image: ImageDigestArg,
@@ -196,7 +200,8 @@ enum ImagesSubcommand {
         /// Only list them
         #[arg(long)]
         dry_run: bool,
-        /// Also those for which neither a seed nor two mirrors vouch; a compromised mirror could have forged them
+        /// Also those for which neither a seed nor two mirrors vouch; a compromised mirror could
+        /// have forged them
         #[arg(long)]
         unverified: bool,
     },
@@ -352,8 +357,8 @@ pub(super) async fn remove_everywhere(
     Ok(())
 }
 
-/// The path of the item whose id is the digest `given`, or begins with it, with or without the algorithm.
-/// `describe` tells several matches apart in the error.
+/// The path of the item whose id is the digest `given`, or begins with it, with or without the
+/// algorithm. `describe` tells several matches apart in the error.
 pub(super) async fn path_by_digest<T: DeserializeOwned>(
     api: &ApiSession,
     collection: &ApiCollection<T>,

@@ -1,4 +1,5 @@
-//! `darner import`: sends the content of a bundle to a mirror, then gives it its names, then waits for its copies.
+//! `darner import`: sends the content of a bundle to a mirror, then gives it its names, then waits
+//! for its copies.
 //!
 //! The command exits with status 3 if only one of several nodes has room.
 
@@ -42,10 +43,12 @@ const TOO_FEW_COPIES: u8 = 3;
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// OCI image layouts or Docker archives: folders, tar archives (also with gzip or zstd), or - for standard input
+    /// OCI image layouts or Docker archives: folders, tar archives (also with gzip or zstd), or -
+    /// for standard input
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// The repository for a single image, or for those of several that have none; with a tag, their tag too
+    /// The repository for a single image, or for those of several that have none; with a tag, their
+    /// tag too
     #[arg(long, value_name = "NAME")]
     name: Option<GivenName>,
     /// Move a tag to its new image even if that lacks a platform of the old one
@@ -58,7 +61,8 @@ pub struct ImportArgs {
 impl ImportArgs {
     pub(super) async fn run(self, flags: &ClusterFlags) -> Result<ExitCode, ClientError> {
         let mirror = self.mirror.client()?;
-        // Opened for each request, since the manager closes a connection that is idle during the upload.
+        // Opened for each request, since the manager closes a connection that is idle during the
+        // upload.
         let register = || ImportRegister::of_mirror(&mirror, flags.login_file.as_deref());
         // A lack of rights shows before the upload.
         register().await?.add(Vec::new(), false).await?;
@@ -157,7 +161,8 @@ async fn wait_for_names(mirror: &MirrorClient, imported: &[ImportRow]) -> Result
     }
 }
 
-/// Fills in the copies, and returns how many each image needs. The request for one image waits for the copies of all.
+/// Fills in the copies, and returns how many each image needs. The request for one image waits for
+/// the copies of all.
 async fn wait_for_copies(
     mirror: &MirrorClient,
     imported: &mut [ImportRow],

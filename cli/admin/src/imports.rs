@@ -124,7 +124,8 @@ impl ImportRegister {
         let mut rows = Vec::from_iter(self.list().await?.into_iter().map(|it| it.value));
         rows.extend(self.unconfirmed().await.into_iter().flatten());
         let image = with_whole_digest(given, &rows)?;
-        // A bare digest that is no import's may still be that of a platform, which is not removed alone.
+        // A bare digest that is no import's may still be that of a platform, which is not removed
+        // alone.
         if matches!(image.parse(), Err(_) | Ok(ImportSelector::Manifest(_))) {
             return Ok(false);
         }
@@ -167,7 +168,8 @@ impl ImportRegister {
     }
 }
 
-/// `NAME@DIGEST` if `given` is, or ends with, the first digits of an import's digest; otherwise `given`.
+/// `NAME@DIGEST` if `given` is, or ends with, the first digits of an import's digest; otherwise
+/// `given`.
 fn with_whole_digest(given: &str, rows: &[ImportRow]) -> Result<String, ClientError> {
     let (name, digest) = given.rsplit_once('@').unwrap_or(("", given));
     let digits = digest

@@ -11,7 +11,8 @@ pub struct JobTargetArgs {
     /// One platform of the images, as OS/ARCH[/VARIANT] [default: each node's own]
     #[arg(long)]
     platform: Option<String>,
-    /// Target nodes: seeds, nodes (seeds and mirrors), or labels such as zone=a,gpu=true (seeds, and mirrors with these labels). A single preheat also takes names, such as node-b,node-c
+    /// Target nodes: seeds, nodes (seeds and mirrors), or labels such as zone=a,gpu=true (seeds,
+    /// and mirrors with these labels). A single preheat also takes names, such as node-b,node-c
     #[arg(long, default_value = "nodes")]
     to: String,
     /// How many mirrors download at the same time [default: 64]

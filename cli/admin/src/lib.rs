@@ -1,10 +1,12 @@
 //! Commands that use the manager's API: log in, show and change the cluster.
 //!
-//! Each kind of item is an [`ApiCollection`](collection::ApiCollection): a path and a table. Listing, creating,
-//! changing and removing are the same for all of them, and so are `-o json`, `-q` and the completion of ids.
+//! Each kind of item is an [`ApiCollection`](collection::ApiCollection): a path and a table.
+//! Listing, creating, changing and removing are the same for all of them, and so are `-o json`,
+//! `-q` and the completion of ids.
 //!
-//! Data goes to standard output, everything else to standard error. Exit status: 0 done, 1 refused, 2 wrong usage, 3
-//! the cluster is unhealthy, 4 the manager or its database cannot be reached, 5 not logged in or not authorised.
+//! Data goes to standard output, everything else to standard error. Exit status: 0 done, 1 refused,
+//! 2 wrong usage, 3 the cluster is unhealthy, 4 the manager or its database cannot be reached, 5
+//! not logged in or not authorised.
 #![allow(
     missing_debug_implementations,
     reason = "types are public only for the crates beside this one"

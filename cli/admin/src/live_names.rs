@@ -1,5 +1,5 @@
-//! Completes arguments with names from the manager. Without a login or an answer in time, there are no names and no
-//! error: the user is in the middle of a line.
+//! Completes arguments with names from the manager. Without a login or an answer in time, there are
+//! no names and no error: the user is in the middle of a line.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -86,8 +86,8 @@ fn undescribed(names: Vec<String>) -> Vec<DescribedName> {
     names.map(|name| (name, String::new())).collect()
 }
 
-/// Reads the first page of each list at `paths`. `filter` is the query parameter that narrows a list to what was
-/// typed, so that large clusters need no more pages.
+/// Reads the first page of each list at `paths`. `filter` is the query parameter that narrows a
+/// list to what was typed, so that large clusters need no more pages.
 fn completer<T: DeserializeOwned>(
     paths: Vec<&'static str>,
     filter: Option<&'static str>,

@@ -1,5 +1,5 @@
-//! `darner login`: exchanges a password, or the link of a first start, for a token that is kept in a
-//! file of mode 0600. It also takes a token that the user has already.
+//! `darner login`: exchanges a password, or the link of a first start, for a token that is kept in
+//! a file of mode 0600. It also takes a token that the user has already.
 
 use std::io::{self, BufRead as _, IsTerminal as _};
 use std::path::PathBuf;
@@ -27,13 +27,14 @@ const TOKEN_LIFETIME_SECONDS: u64 = 30 * 24 * 3600;
     after_help = "Programs need no login: set DARNER_API_URL, and DARNER_API_TOKEN or DARNER_API_TOKEN_FILE."
 )]
 pub struct LoginArgs {
-    /// The manager's API, as URL or HOST:PORT [default: http://127.0.0.1:7424, or the one in the --setup link]
+    /// The manager's API, as URL or HOST:PORT [default: http://127.0.0.1:7424, or the one in the
+    /// --setup link]
     manager: Option<String>,
     /// The account; with --setup, the one to create
     #[arg(long, default_value = "admin")]
     user: String,
-    /// Create the first administrator with the link that the manager printed [default: read from standard input before
-    /// the password, which keeps it out of the process list]
+    /// Create the first administrator with the link that the manager printed [default: read from
+    /// standard input before the password, which keeps it out of the process list]
     #[arg(long, value_name = "LINK", num_args = 0..=1, default_missing_value = "-")]
     setup: Option<String>,
     /// Read an API token instead of a password, as users of single sign-on must
@@ -116,7 +117,8 @@ async fn login_with_password(
     })
 }
 
-/// Creates another token for the client's account. That needs its password, so that no token can renew itself.
+/// Creates another token for the client's account. That needs its password, so that no token can
+/// renew itself.
 pub(super) async fn create_token(
     client: &ManagerApiClient,
     new: &NewToken,

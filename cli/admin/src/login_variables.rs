@@ -1,6 +1,8 @@
-//! The manager's address and an API token from the environment, for programs that have no login file.
+//! The manager's address and an API token from the environment, for programs that have no login
+//! file.
 //!
-//! Incomplete variables are an error. A pipeline whose secret is missing must not fall back to a login for another cluster.
+//! Incomplete variables are an error. A pipeline whose secret is missing must not fall back to a
+//! login for another cluster.
 
 use std::env::var_os;
 use std::path::Path;
@@ -44,7 +46,8 @@ pub(super) fn read() -> Result<(String, String), String> {
     Ok((manager, token))
 }
 
-/// Keeps other secrets, such as a join token or a password, from being sent. The error follows the name of the source.
+/// Keeps other secrets, such as a join token or a password, from being sent. The error follows the
+/// name of the source.
 pub(super) fn parse_token(text: &str) -> Result<String, String> {
     match text.trim() {
         "" => Err("is empty; it needs an API token".to_owned()),
@@ -59,8 +62,8 @@ pub(super) fn parse_token(text: &str) -> Result<String, String> {
     }
 }
 
-/// Adds a missing scheme: `https` unless the manager is on loopback, so that passwords never cross the network in plain
-/// text.
+/// Adds a missing scheme: `https` unless the manager is on loopback, so that passwords never cross
+/// the network in plain text.
 pub(super) fn with_scheme(manager: &str) -> String {
     if manager.contains("://") {
         return manager.to_owned();

@@ -22,7 +22,8 @@ pub(super) struct MirrorFlags {
     /// The mirror to use [default: http://127.0.0.1:7420]
     #[arg(long, global = true, display_order = 98, value_name = "URL", value_parser = parse_mirror)]
     via: Option<Box<Url>>,
-    /// That mirror's data_dir, whose token shows private names and allows imports [default: /var/lib/darner or ~/.local/state/darner]
+    /// That mirror's data_dir, whose token shows private names and allows imports [default:
+    /// /var/lib/darner or ~/.local/state/darner]
     #[arg(long, global = true, display_order = 99, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }

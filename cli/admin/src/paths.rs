@@ -1,4 +1,5 @@
-//! The paths of the manager's API that several commands, or a command and the completion of its arguments, use.
+//! The paths of the manager's API that several commands, or a command and the completion of its
+//! arguments, use.
 
 pub(super) const IMAGES: &str = "/api/v1/images";
 pub(super) const JOBS: &str = "/api/v1/jobs";

@@ -1,6 +1,8 @@
-//! Where `darner pulls`, `savings` and `disk` get their answers: from the manager, or from a single mirror.
+//! Where `darner pulls`, `savings` and `disk` get their answers: from the manager, or from a single
+//! mirror.
 //!
-//! A mirror sends its plain records and totals. The code that the manager uses turns them into the API's answers.
+//! A mirror sends its plain records and totals. The code that the manager uses turns them into the
+//! API's answers.
 
 use std::path::Path;
 

@@ -1,9 +1,10 @@
 //! `darner rollout`: whether an image has reached all nodes. Exit status 1 if it has not.
 //!
-//! For a private tag that the nodes cannot resolve, it uses the digest of the tag's latest pull, and says so.
+//! For a private tag that the nodes cannot resolve, it uses the digest of the tag's latest pull,
+//! and says so.
 //!
-//! A `bypassed` node pulled directly from the registry. An `unconfirmed` node may have the image, but its mirror no longer holds the
-//! layers; a pre-pull settles that.
+//! A `bypassed` node pulled directly from the registry. An `unconfirmed` node may have the image,
+//! but its mirror no longer holds the layers; a pre-pull settles that.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -123,8 +124,8 @@ async fn ask(
     api.client.json(request.query(query)).await
 }
 
-/// Asks until the answer is final, also while the manager restarts. After `limit` it returns the last response, of which
-/// there is always one.
+/// Asks until the answer is final, also while the manager restarts. After `limit` it returns the
+/// last response, of which there is always one.
 async fn wait(
     api: &ApiSession,
     query: &RolloutQuery,

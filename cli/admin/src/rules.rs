@@ -63,7 +63,8 @@ pub struct ClusterBlockArgs {
     /// The cluster
     #[arg(add = cluster_names())]
     name: String,
-    /// Digests, images or models, such as nginx:1.27, ghcr.io/team/* or hf://team/model; without a tag, all tags
+    /// Digests, images or models, such as nginx:1.27, ghcr.io/team/* or hf://team/model; without a
+    /// tag, all tags
     #[arg(required = true)]
     what: Vec<String>,
     /// Remove the block
@@ -80,7 +81,8 @@ pub struct ClusterRegistryArgs {
     registry: String,
     #[command(flatten)]
     settings: RegistryFlags,
-    /// Reset the settings that are not given; alone, that is enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
+    /// Reset the settings that are not given; alone, that is enough for a pattern such as
+    /// *.dkr.ecr.us-east-1.amazonaws.com
     #[arg(long)]
     defaults: bool,
     /// Remove its settings

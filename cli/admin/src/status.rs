@@ -133,7 +133,8 @@ impl StatusArgs {
         }
     }
 
-    /// The manager takes a mirror without a valid certificate for a node that is down. Only the mirror can tell the cause.
+    /// The manager takes a mirror without a valid certificate for a node that is down. Only the
+    /// mirror can tell the cause.
     async fn identity_problem(&self) -> Option<String> {
         let mirror = self.mirror.client().ok()?;
         let described = timeout(LOCAL_TIMEOUT, mirror.get(DESCRIPTION_PATH)).await;
@@ -148,7 +149,8 @@ impl StatusArgs {
         )))
     }
 
-    /// Scripts must not take one mirror's health for the cluster's: JSON has it in another field, and `-q` prints nothing.
+    /// Scripts must not take one mirror's health for the cluster's: JSON has it in another field,
+    /// and `-q` prints nothing.
     async fn show_only_mirror(&self, output: &OutputFlags) -> Result<(), ClientError> {
         let status = of_mirror(&self.mirror.client()?).await?;
         if output.is_json() {

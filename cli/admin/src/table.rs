@@ -1,8 +1,8 @@
 //! Tables for people. In a pipe or a file, a table has all its columns and nothing is shortened.
 //!
-//! On a terminal, digests are short and empty columns are left out. A table that is too wide is narrowed as the
-//! [`ColumnFit`] of its columns allows. If that is not enough, each value gets a line of its own. So ids and secrets
-//! can always be copied.
+//! On a terminal, digests are short and empty columns are left out. A table that is too wide is
+//! narrowed as the [`ColumnFit`] of its columns allows. If that is not enough, each value gets a
+//! line of its own. So ids and secrets can always be copied.
 
 use std::io::{self, Write as _};
 

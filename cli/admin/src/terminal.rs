@@ -1,5 +1,5 @@
-//! The terminal's size, and temporary changes of its input mode. The mode is restored on drop and on terminating
-//! signals that can be caught.
+//! The terminal's size, and temporary changes of its input mode. The mode is restored on drop and
+//! on terminating signals that can be caught.
 
 use std::io;
 
@@ -13,7 +13,8 @@ pub(super) struct TerminalSize {
     pub(super) rows: usize,
 }
 
-/// The size of the terminal at standard output; `None` for a pipe, a file, or a terminal that reports no width.
+/// The size of the terminal at standard output; `None` for a pipe, a file, or a terminal that
+/// reports no width.
 pub(super) fn size() -> Option<TerminalSize> {
     let size = tcgetwinsize(io::stdout()).ok()?;
     (size.ws_col > 0).then(|| TerminalSize {
@@ -77,7 +78,8 @@ impl TerminalSignals {
         })
     }
 
-    /// Waits for a signal, restores the terminal, and exits with 128 plus the signal's number, as shells report it.
+    /// Waits for a signal, restores the terminal, and exits with 128 plus the signal's number, as
+    /// shells report it.
     async fn end(mut self, mode: TerminalMode) {
         let kind = tokio::select! {
             _ = self.interrupt.recv() => SignalKind::interrupt(),

@@ -109,7 +109,8 @@ pub enum TokenSubcommand {
     /// Manage the tokens that processes join the cluster with
     #[command(subcommand)]
     Join(JoinTokenSubcommand),
-    /// Create an API token for your account, and print it; your password is read from standard input
+    /// Create an API token for your account, and print it; your password is read from standard
+    /// input
     Create {
         /// What the token is for
         label: String,

@@ -13,8 +13,8 @@ use super::client::ClientError;
 
 /// A response or a part of one, with the JSON that it was read from. It serializes as that JSON.
 ///
-/// Read fields from the value, but enums with [`Self::text`] and [`Self::is`]: the value has a placeholder for a variant
-/// that this version does not know.
+/// Read fields from the value, but enums with [`Self::text`] and [`Self::is`]: the value has a
+/// placeholder for a variant that this version does not know.
 #[derive(Serialize)]
 #[serde(transparent)]
 pub struct WithJson<T> {
@@ -82,7 +82,8 @@ fn pairs<T>(values: Vec<T>, array: Option<&Value>) -> Vec<WithJson<T>> {
         .collect()
 }
 
-/// Replaces the field at a JSON pointer, and creates the objects on the way. Null removes the field.
+/// Replaces the field at a JSON pointer, and creates the objects on the way. Null removes the
+/// field.
 pub(super) fn set_field(document: &mut Value, pointer: &str, value: Value) {
     let Some((parent, key)) = pointer.rsplit_once('/') else {
         *document = value;

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-/// On drop, removes the files (unless [`CreatedPaths::keep_files`] was called), then the empty directories.
+/// On drop, removes the files (unless [`CreatedPaths::keep_files`] was called), then the empty
+/// directories.
 #[derive(Debug, Default)]
 pub struct CreatedPaths {
     /// In the order in which they were made.
@@ -53,7 +54,8 @@ impl Drop for CreatedPaths {
     }
 }
 
-/// A directory that is removed on drop. Falls back to `/dev/shm`, because container images have no `/tmp`.
+/// A directory that is removed on drop. Falls back to `/dev/shm`, because container images have no
+/// `/tmp`.
 pub fn temporary_directory() -> io::Result<tempfile::TempDir> {
     tempfile::tempdir().or_else(|error| tempfile::tempdir_in("/dev/shm").map_err(|_| error))
 }

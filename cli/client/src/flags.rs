@@ -1,4 +1,5 @@
-//! Parsers for flags with a size, a rate or a duration. They print the warnings of [`darner_service_settings::values`].
+//! Parsers for flags with a size, a rate or a duration. They print the warnings of
+//! [`darner_service_settings::values`].
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -19,7 +20,8 @@ pub fn seconds(text: &str) -> Result<Duration, String> {
     values::seconds(text).map(Reading::for_flag)
 }
 
-/// As [`seconds`], within the bounds of the API, whose own error would name a field and not the flag.
+/// As [`seconds`], within the bounds of the API, whose own error would name a field and not the
+/// flag.
 pub fn seconds_in(
     bounds: RangeInclusive<u64>,
 ) -> impl Fn(&str) -> Result<Duration, String> + Clone {

@@ -1,5 +1,5 @@
-//! How commands connect to a mirror or a manager. Their requests carry passwords and tokens, so they follow no redirect,
-//! and use the environment's proxy only for a manager on another host.
+//! How commands connect to a mirror or a manager. Their requests carry passwords and tokens, so
+//! they follow no redirect, and use the environment's proxy only for a manager on another host.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -28,7 +28,8 @@ fn without_redirects() -> ClientBuilder {
     Client::builder().redirect(redirect::Policy::none())
 }
 
-/// A proxy can read plain HTTP, so those names are resolved too: `/etc/hosts` may map them to loopback.
+/// A proxy can read plain HTTP, so those names are resolved too: `/etc/hosts` may map them to
+/// loopback.
 fn bypasses_proxy(url: &Url) -> bool {
     let resolves_to_loopback = || {
         let addresses = url.socket_addrs(|| None).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! What the commands share: their output, common flags, the connection to a mirror, and resumable transfers.
+//! What the commands share: their output, common flags, the connection to a mirror, and resumable
+//! transfers.
 #![allow(
     missing_debug_implementations,
     reason = "types are public only for the crates beside this one"

@@ -1,4 +1,5 @@
-//! The HTTP client with which every command reaches a mirror. The commands word its errors, because their remedies differ.
+//! The HTTP client with which every command reaches a mirror. The commands word its errors, because
+//! their remedies differ.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub struct MirrorConnection {
 }
 
 impl MirrorConnection {
-    /// `ca` is the only CA to trust, in PEM; without it the system's. Responses have no timeout unless `options` sets one.
+    /// `ca` is the only CA to trust, in PEM; without it the system's. Responses have no timeout
+    /// unless `options` sets one.
     pub fn with_options(
         via: &Url,
         ca: Option<&str>,

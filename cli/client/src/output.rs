@@ -20,8 +20,8 @@ pub enum OutputFormat {
 /// As shells report a process that SIGINT ended.
 pub const INTERRUPTED: u8 = 130;
 
-/// Does the work of a command until it ends or SIGINT comes. An interrupted command removes its temporary
-/// files, as it does after an error.
+/// Does the work of a command until it ends or SIGINT comes. An interrupted command removes its
+/// temporary files, as it does after an error.
 pub async fn interruptible(work: impl Future<Output = ExitCode>) -> ExitCode {
     tokio::select! {
         exit_code = work => exit_code,
@@ -29,7 +29,8 @@ pub async fn interruptible(work: impl Future<Output = ExitCode>) -> ExitCode {
     }
 }
 
-/// Writes one line to standard error, with control characters replaced. A failure to write has nowhere to be reported.
+/// Writes one line to standard error, with control characters replaced. A failure to write has
+/// nowhere to be reported.
 pub fn say(line: fmt::Arguments<'_>) {
     let _ = writeln!(
         io::stderr(),
@@ -44,7 +45,8 @@ pub fn say_lines(lines: fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{}", printable_lines(&lines));
 }
 
-/// Errors quote wrong arguments and settings, and pipelines keep them in logs. So `user:password@host` is masked.
+/// Errors quote wrong arguments and settings, and pipelines keep them in logs. So
+/// `user:password@host` is masked.
 pub fn without_credentials(message: &str) -> String {
     let is_boundary = |it: char| it.is_whitespace() || matches!(it, '"' | '\'' | '`');
     let masked = message.split_inclusive(is_boundary).map(|part| {
@@ -62,7 +64,8 @@ pub fn without_credentials(message: &str) -> String {
     masked.collect()
 }
 
-/// Writes to standard output, with control characters replaced. A closed pipe, as with `head`, is not an error.
+/// Writes to standard output, with control characters replaced. A closed pipe, as with `head`, is
+/// not an error.
 pub fn show(text: fmt::Arguments<'_>) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out

@@ -2,10 +2,10 @@
 //!
 //! A transfer ends with all bytes of one version in its sink, or with an error.
 //!
-//! - A response continues the bytes so far only if [`version`] finds that it is of the same version. Otherwise the
-//!   transfer starts again.
-//! - If the digest is known, it is checked at the end. Bytes that were joined from several responses may be wrong only
-//!   in their first part, so they are fetched once more from the start.
+//! - A response continues the bytes so far only if [`version`] finds that it is of the same
+//!   version. Otherwise the transfer starts again.
+//! - If the digest is known, it is checked at the end. Bytes that were joined from several
+//!   responses may be wrong only in their first part, so they are fetched once more from the start.
 
 use std::fmt;
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -328,7 +328,8 @@ where
         }
     }
 
-    /// Writes a body to the sink. Stops early if a preferred server offers the rest, and returns its response.
+    /// Writes a body to the sink. Stops early if a preferred server offers the rest, and returns
+    /// its response.
     async fn read(
         &mut self,
         mut response: Response,
@@ -364,7 +365,8 @@ where
         self.sink.received().len
     }
 
-    /// False without an expected digest: only the server can then confirm that the bytes are complete.
+    /// False without an expected digest: only the server can then confirm that the bytes are
+    /// complete.
     fn has_all_bytes(&self) -> bool {
         self.expected.digest.is_some() && self.expected.size == Some(self.len())
     }

@@ -1,4 +1,5 @@
-//! `darner get`: downloads a file through this host's mirror, or from the origin server if there is no mirror.
+//! `darner get`: downloads a file through this host's mirror, or from the origin server if there is
+//! no mirror.
 //!
 //! ```text
 //! run --> file --> client    one request: to the mirror, or to the file's own server
@@ -7,7 +8,8 @@
 //! objects                    URLs for what is in a cloud's storage
 //! models                     the files of a model, by the hub's own list
 //! ```
-//! [`darner_cli_client::transfer`] retries and resumes. The file gets its name only when it is complete and its digest matches.
+//! [`darner_cli_client::transfer`] retries and resumes. The file gets its name only when it is
+//! complete and its digest matches.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -44,8 +46,8 @@ use partial::is_stdout;
 )]
 pub struct GetArgs {
     /// The file: an http:// or https:// URL, an object such as s3://bucket/key, gs://bucket/key or
-    /// az://container/key, a model such as hf://team/model or hf://datasets/team/data@revision, or the
-    /// digest of a file that was put into the cluster
+    /// az://container/key, a model such as hf://team/model or hf://datasets/team/data@revision, or
+    /// the digest of a file that was put into the cluster
     what: GetTarget,
     /// Output file, or - for standard output; with --recursive and for models, the directory
     #[arg(long, short, value_name = "FILE")]

@@ -1,4 +1,5 @@
-//! `darner get` and `darner put`: download files and models through a mirror, and put files into the cluster.
+//! `darner get` and `darner put`: download files and models through a mirror, and put files into
+//! the cluster.
 #![allow(rustdoc::bare_urls, reason = "comments on arguments are help text")]
 
 pub mod get;

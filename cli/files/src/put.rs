@@ -1,6 +1,7 @@
 //! `darner put`: a file into the cluster, by way of the mirror of this host.
 //!
-//! In a cluster with seeds, only seeds take the copies of `--replicas`, so it needs that many other seeds.
+//! In a cluster with seeds, only seeds take the copies of `--replicas`, so it needs that many other
+//! seeds.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};

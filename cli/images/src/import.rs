@@ -1,9 +1,12 @@
 //! Reads the files of `darner import`. All of this blocks.
 //!
-//! The files are directories or tar archives, plain or compressed with gzip or zstd, in one of two formats:
+//! The files are directories or tar archives, plain or compressed with gzip or zstd, in one of two
+//! formats:
 //!
-//! - An OCI image layout, from `ctr images export`, `docker save` since version 25, Skopeo, ORAS, `cosign save`, Hauler or Zarf.
-//! - A Docker archive, from `podman save`, `crane pull`, Jib or an older `docker save`. Its digest differs from the registry's.
+//! - An OCI image layout, from `ctr images export`, `docker save` since version 25, Skopeo, ORAS,
+//!   `cosign save`, Hauler or Zarf.
+//! - A Docker archive, from `podman save`, `crane pull`, Jib or an older `docker save`. Its digest
+//!   differs from the registry's.
 //!
 //! Schema 1 manifests and Skopeo's `dir:` format are not supported.
 //!

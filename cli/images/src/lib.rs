@@ -1,4 +1,5 @@
-//! Images outside a cluster: [`pull`] writes them to an OCI layout, and [`import`] reads layouts and archives for `darner import`.
+//! Images outside a cluster: [`pull`] writes them to an OCI layout, and [`import`] reads layouts
+//! and archives for `darner import`.
 #![allow(
     missing_debug_implementations,
     reason = "types are public only for the crates beside this one"

@@ -1,8 +1,10 @@
-//! `darner pull`: images, through a mirror or from their registries, into an OCI image-layout directory.
+//! `darner pull`: images, through a mirror or from their registries, into an OCI image-layout
+//! directory.
 //!
-//! Requests to a mirror are those of a container runtime, with `?ns=` naming the registry. No source is trusted: every
-//! manifest and blob is checked against its digest and size before it enters the layout. Blobs from an earlier pull are
-//! reused, and partial ones are resumed. `verify` and `setup` use [`pull`] and [`check`], for one image alone.
+//! Requests to a mirror are those of a container runtime, with `?ns=` naming the registry. No
+//! source is trusted: every manifest and blob is checked against its digest and size before it
+//! enters the layout. Blobs from an earlier pull are reused, and partial ones are resumed. `verify`
+//! and `setup` use [`pull`] and [`check`], for one image alone.
 //!
 //! ```text
 //! command --> bundle --> client   one request, over `connection` to a mirror or `direct` to a registry
@@ -92,8 +94,8 @@ enum PullBlobMode {
     Checked,
 }
 
-/// Reads all of what `request` says through the mirror, checks every byte, and keeps nothing but the
-/// manifests, in its output directory.
+/// Reads all of what `request` says through the mirror, checks every byte, and keeps nothing but
+/// the manifests, in its output directory.
 pub async fn check(
     request: &ImagePullRequest<'_>,
     observer: &impl PullObserver,
@@ -101,7 +103,8 @@ pub async fn check(
     fetch_image(request, PullBlobMode::Checked, observer).await
 }
 
-/// Pulls the image and reports progress to `observer`. The layout names the image only once it is complete.
+/// Pulls the image and reports progress to `observer`. The layout names the image only once it is
+/// complete.
 pub async fn pull(
     request: &ImagePullRequest<'_>,
     observer: &impl PullObserver,

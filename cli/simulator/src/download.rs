@@ -137,7 +137,8 @@ impl World {
         }
     }
 
-    /// Trusts the signers that the scheduler names; without a scheduler, the seeds that it named before.
+    /// Trusts the signers that the scheduler names; without a scheduler, the seeds that it named
+    /// before.
     pub(crate) fn note_signers(&mut self, host: u32, content: ContentId, event: &SessionTaskEvent) {
         let named: Vec<_> = match event {
             SessionTaskEvent::Parents { signers, .. } => signers.iter().map(|(id, _)| id).collect(),

@@ -49,7 +49,8 @@ pub(crate) enum SimFault {
     /// The seeds' way to upstream has this rate.
     Route(u64),
     Zone(SimZoneFault),
-    /// A passing fault of a share of the hosts or, with `None`, of one that reads upstream. It begins at the given time.
+    /// A passing fault of a share of the hosts or, with `None`, of one that reads upstream. It
+    /// begins at the given time.
     Node(SimNodeFault, Option<f64>, Duration),
 }
 

@@ -1,15 +1,17 @@
-//! The simulator behind `darner simulate`. It runs the production state machines of scheduler and mirrors
-//! over a model network, and shows how close a cluster of any size comes to the theoretical limit, and what faults cost.
+//! The simulator behind `darner simulate`. It runs the production state machines of scheduler and
+//! mirrors over a model network, and shows how close a cluster of any size comes to the theoretical
+//! limit, and what faults cost.
 //!
-//! The model feeds events to `darner_scheduler::swarm` and to the mirror's sessions, downloads and uploads, and carries
-//! out their actions as the drivers do. It decides nothing itself. Hashing, signing, TCP and disks are modelled only as
-//! rates, windows and latencies, so a result rates the decisions and is not an exact forecast.
+//! The model feeds events to `darner_scheduler::swarm` and to the mirror's sessions, downloads and
+//! uploads, and carries out their actions as the drivers do. It decides nothing itself. Hashing,
+//! signing, TCP and disks are modelled only as rates, windows and latencies, so a result rates the
+//! decisions and is not an exact forecast.
 //!
 //! All randomness comes from `--seed`: the same flags give the same result, bit for bit.
 //!
-//! Transfers share a link in chunks of 256 KiB, each with a window of 1.5 MiB. Every hash counts as signed by the node that
-//! read the piece upstream. With `--upstream-queue`, transfers that share that link lose one chunk in 40, and then wait for
-//! up to four times the queue's delay.
+//! Transfers share a link in chunks of 256 KiB, each with a window of 1.5 MiB. Every hash counts as
+//! signed by the node that read the piece upstream. With `--upstream-queue`, transfers that share
+//! that link lose one chunk in 40, and then wait for up to four times the queue's delay.
 
 mod build;
 mod control_plane;

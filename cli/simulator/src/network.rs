@@ -1,7 +1,8 @@
 //! The model network: every host has an uplink and a downlink of a certain rate, the transfers on a
 //! link take turns chunk by chunk, and no transfer has more than a window of chunks on its way.
 //!
-//! The core is never full: what is measured is how well the rates are used. Only an uplink with a queue loses packets.
+//! The core is never full: what is measured is how well the rates are used. Only an uplink with a
+//! queue loses packets.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,8 @@ const CHUNK: u64 = 256 << 10;
 const CHUNK_TIME: Time = 50_000_000;
 /// Chunks of one transfer that are sent and have not been taken in: a TCP window of 1.5 MiB.
 const WINDOW: u32 = 6;
-/// Behind a full queue, one chunk in this many is lost. Its transfer waits for one, two or four times the queue's delay.
+/// Behind a full queue, one chunk in this many is lost. Its transfer waits for one, two or four
+/// times the queue's delay.
 const LOSS: u64 = 40;
 
 /// A transfer's slot, and a generation that tells reuses of the slot apart.
@@ -79,7 +81,8 @@ impl SimLink {
         (self.up * CHUNK_TIME / 1_000_000_000).clamp(1, CHUNK)
     }
 
-    /// How long the transfer that has just sent a chunk waits, if the chunk is lost. A single transfer loses none.
+    /// How long the transfer that has just sent a chunk waits, if the chunk is lost. A single
+    /// transfer loses none.
     fn loss(&mut self) -> Option<Time> {
         let (delay, losses) = self.queue.as_mut().filter(|_| self.send_queue.len() > 1)?;
         (losses.below(LOSS) == 0).then(|| *delay << losses.below(3))
@@ -228,7 +231,8 @@ impl Network {
         queue.at(passed, SimLinkEvent::Passed(id, batched + bytes).into());
     }
 
-    /// Like `reached`, but without an event, for a chunk that is not the last and does not hold up the next.
+    /// Like `reached`, but without an event, for a chunk that is not the last and does not hold up
+    /// the next.
     fn reached_without_event(&mut self, id: TransferId, bytes: u32, at: Time) {
         let Some(to) = self.get(id).map(|transfer| transfer.to) else {
             return;
@@ -263,7 +267,8 @@ impl Network {
             moved = (transfer.left == 0).then_some(SimTransferProgress::Sent(id));
             let latency = transfer.latency;
             let is_batched = transfer.short && transfer.left > 0;
-            // Chunks with equal latency arrive in sending order, so the downlink's work can be computed now.
+            // Chunks with equal latency arrive in sending order, so the downlink's work can be
+            // computed now.
             if latency == self.near {
                 let at = queue.now + latency;
                 if is_batched {
@@ -301,7 +306,8 @@ impl Network {
         Some(())
     }
 
-    /// Queues the transfer on its uplink if it has bytes left and room in its window. Returns whether it was queued.
+    /// Queues the transfer on its uplink if it has bytes left and room in its window. Returns
+    /// whether it was queued.
     fn enqueue(&mut self, id: TransferId) -> bool {
         let Some(transfer) = self.get_mut(id) else {
             return false;

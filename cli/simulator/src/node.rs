@@ -36,8 +36,8 @@ pub(crate) struct SimContent {
     pub(crate) source: Repository,
     /// For each piece, the hosts that have read it upstream, with their signed hashes.
     pub(crate) signed_hashes: Vec<Vec<(u32, Arc<PieceRun>)>>,
-    /// Which hosts have which pieces. It is checked for every piece on every link, and per-host state would not fit the
-    /// CPU cache.
+    /// Which hosts have which pieces. It is checked for every piece on every link, and per-host
+    /// state would not fit the CPU cache.
     pub(crate) holders: SimPieceHolders,
     /// Deferred availability frames, indexed by host. Stored here for the same reason.
     pub(crate) inboxes: Vec<Inbox>,
@@ -178,7 +178,8 @@ pub(crate) struct Download {
     /// The piece the client reads, if one reads in order.
     pub(crate) cursor: Option<u32>,
     pub(crate) is_window: bool,
-    /// For a window: where its client began, whether that is reading a piece, and what task and children were last told.
+    /// For a window: where its client began, whether that is reading a piece, and what task and
+    /// children were last told.
     pub(crate) first_piece: u32,
     pub(crate) is_client_busy: bool,
     pub(crate) window_length: u32,

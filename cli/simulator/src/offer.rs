@@ -47,7 +47,8 @@ impl World {
         self.queue.after(wait, ended);
     }
 
-    /// Whether the host offers the content. A seed that lacks it starts downloading it, unless it is private.
+    /// Whether the host offers the content. A seed that lacks it starts downloading it, unless it
+    /// is private.
     fn offers(&mut self, host: u32, content: ContentId) -> bool {
         let node = &self.nodes[host as usize];
         if node.behaviour != SimBehaviour::Boaster
@@ -149,7 +150,8 @@ impl World {
         self.frame_at(host, content, at);
     }
 
-    /// Announces the pieces from upstream that wait no longer. A run has its states once it is held without a gap before it.
+    /// Announces the pieces from upstream that wait no longer. A run has its states once it is held
+    /// without a gap before it.
     pub(crate) fn offer_pieces_with_states(&mut self, host: u32, content: ContentId) {
         let node = &mut self.nodes[host as usize];
         let (Some(download), Some(offer)) =
@@ -270,8 +272,8 @@ impl World {
             && holders.has_all(child, &frame.available)
     }
 
-    /// Delivers a frame, or defers it while the child's task would not act on it. Visiting every child for every piece
-    /// of every parent would spend most of the time on cache misses.
+    /// Delivers a frame, or defers it while the child's task would not act on it. Visiting every
+    /// child for every piece of every parent would spend most of the time on cache misses.
     pub(crate) fn deliver_frame(
         &mut self,
         child: u32,

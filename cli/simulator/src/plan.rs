@@ -130,8 +130,8 @@ impl SimPlan {
 
     /// The least time in seconds that any scheme needs, with the capacity that the faults leave:
     /// every byte leaves upstream once, passes each host's downlink, and is uploaded once for each
-    /// host that takes it. Liars download but upload nothing valid; hosts that die or leave are counted
-    /// as not there.
+    /// host that takes it. Liars download but upload nothing valid; hosts that die or leave are
+    /// counted as not there.
     pub(crate) fn bound(&self) -> f64 {
         let image = self.image_bytes() as f64;
         let (mut downloaders, mut uploaders) = (1.0, 1.0);

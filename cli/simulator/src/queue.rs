@@ -1,4 +1,5 @@
-//! The event queue, ordered by time, and the seeded generator that is the only source of randomness.
+//! The event queue, ordered by time, and the seeded generator that is the only source of
+//! randomness.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -19,8 +20,9 @@ const SLICES: u64 = 1 << 15;
 
 /// Events ordered by time, then by insertion.
 ///
-/// This is a timing wheel: only the current slice is sorted, so the cost per event is independent of their number.
-/// Buffers of past slices are reused, so that the working set stays in the CPU cache.
+/// This is a timing wheel: only the current slice is sorted, so the cost per event is independent
+/// of their number. Buffers of past slices are reused, so that the working set stays in the CPU
+/// cache.
 #[derive(Debug)]
 pub(crate) struct Queue<E> {
     /// Events of the current slice, the next one last.

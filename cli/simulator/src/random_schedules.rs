@@ -3,8 +3,8 @@
 //! - While nodes and scheduler stay in contact, upstream sends one copy and a few pieces.
 //! - Every node that can reach upstream finishes.
 //!
-//! Each schedule runs twice: with room at all nodes, and with some or all of them downloading into windows. Both run with a
-//! public and with a private image.
+//! Each schedule runs twice: with room at all nodes, and with some or all of them downloading into
+//! windows. Both run with a public and with a private image.
 //!
 //! `DARNER_RANDOM_RUNS` is the number of seeds. A failure prints the flags for `darner simulate`.
 
@@ -18,7 +18,8 @@ use crate::tests::{number, run};
 const DEFAULT_RUNS: u64 = 12;
 /// Each has found a fault, and is part of every run.
 const TELLING_SEEDS: [u64; 5] = [226, 227, 259, 351, 446];
-/// The pieces that may be read twice. A trial cancels several parallel requests, and each loses a part of a piece.
+/// The pieces that may be read twice. A trial cancels several parallel requests, and each loses a
+/// part of a piece.
 const SPARE_PIECES_PER_LAYER: u64 = 4;
 const SPARE_PIECES_PER_FAULT: u64 = 2;
 /// Without ranges a trial cannot split a layer, and 1/N of the image may be read twice.
@@ -94,7 +95,8 @@ impl Schedule {
         self
     }
 
-    /// Without a seed, a node may fall behind all windows, or need what a cancelled download had. It then reads that again.
+    /// Without a seed, a node may fall behind all windows, or need what a cancelled download had.
+    /// It then reads that again.
     fn copies(&self) -> u64 {
         let has = |flag| self.flags.contains(flag);
         let seed_stores = !has("--seeds 0") && !has("--private");

@@ -67,7 +67,8 @@ fn a_cold_pull_reads_upstream_once_and_does_not_beat_the_limit() {
 /// The bound for the test above.
 const P99_SMALL: f64 = 1.7;
 
-/// In this run a frame reaches a node in the very nanosecond in which it may ask a busy parent again.
+/// In this run a frame reaches a node in the very nanosecond in which it may ask a busy parent
+/// again.
 #[test]
 fn a_frame_that_arrives_with_the_timer_is_not_deferred() {
     assert!(run("--peers 100 --size 100MB").is_complete());
@@ -100,8 +101,8 @@ fn many_small_layers_spread_over_all_links() {
     assert!(max <= 1.5, "{max}");
 }
 
-/// A piece takes seconds, on the registry's link or on all links. Nodes that mistook this for a stall would read
-/// upstream themselves and slow it further: six times the image, as measured.
+/// A piece takes seconds, on the registry's link or on all links. Nodes that mistook this for a
+/// stall would read upstream themselves and slow it further: six times the image, as measured.
 #[test]
 fn a_slow_link_is_not_treated_as_a_stall() {
     for links in ["--upstream 500KB/s", "--link 1MB/s --upstream 1MB/s"] {
@@ -115,8 +116,8 @@ fn a_slow_link_is_not_treated_as_a_stall() {
     }
 }
 
-/// Some hosts send at half the rate. A child must send more requests to its fast parents: with an even split it takes
-/// 1.27 times the limit.
+/// Some hosts send at half the rate. A child must send more requests to its fast parents: with an
+/// even split it takes 1.27 times the limit.
 #[test]
 fn slow_parents_delay_no_child() {
     let report = run("--peers 100 --size 300MB --layers 2 --fault slow=5%*0.5");
@@ -154,7 +155,8 @@ fn an_upstream_that_begins_late_is_read_once() {
     assert_eq!(number(&report, "/upstream_ratio"), 1.0);
 }
 
-/// The latency exceeds the time after which a download counts as stalled, and not all nodes are the seed's neighbours.
+/// The latency exceeds the time after which a download counts as stalled, and not all nodes are the
+/// seed's neighbours.
 #[test]
 fn waiting_clients_do_not_read_a_slow_upstream_themselves() {
     let report = run("--peers 300 --seeds 1 --size 1MB --in-order --upstream-latency 12s");
@@ -216,7 +218,8 @@ fn all_nodes_complete_if_upstream_fails_after_the_last_read() {
     assert_eq!(number(&report, "/upstream_ratio"), 1.0);
 }
 
-/// Checks that faults take effect: with pieces missing everywhere no node completes, and the report says so.
+/// Checks that faults take effect: with pieces missing everywhere no node completes, and the report
+/// says so.
 #[test]
 fn no_node_completes_if_upstream_fails_early_and_the_run_ends() {
     let report = run("--peers 8 --size 200MB --upstream 100MB/s --fault upstream@500ms");

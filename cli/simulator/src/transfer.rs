@@ -176,7 +176,8 @@ impl World {
         }
     }
 
-    /// Verifying and writing take their time, one piece after the other. containerd writes its own copy.
+    /// Verifying and writing take their time, one piece after the other. containerd writes its own
+    /// copy.
     fn process(&mut self, id: ExchangeId, host: u32, content: ContentId, piece: u32, length: u64) {
         let has_containerd =
             self.plan.has_containerd && !self.nodes[host as usize].wanted.is_empty();

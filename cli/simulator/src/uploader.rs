@@ -1,4 +1,5 @@
-//! The parent's side of piece requests: drives the uploads state machine, as the mirror's upload queue does.
+//! The parent's side of piece requests: drives the uploads state machine, as the mirror's upload
+//! queue does.
 
 use std::time::Duration;
 

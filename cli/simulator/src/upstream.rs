@@ -131,7 +131,8 @@ impl World {
         Some(())
     }
 
-    /// The link that all hosts share to upstream. It comes after those of the hosts, and before the seeds' own.
+    /// The link that all hosts share to upstream. It comes after those of the hosts, and before the
+    /// seeds' own.
     pub(crate) fn upstream(&self) -> u32 {
         u32::try_from(self.nodes.len()).unwrap_or(u32::MAX)
     }

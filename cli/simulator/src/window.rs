@@ -119,7 +119,8 @@ impl World {
         self.report_download_count(host);
     }
 
-    /// Applies the window's extent, and lets its client read. Runs after each event of the download.
+    /// Applies the window's extent, and lets its client read. Runs after each event of the
+    /// download.
     pub(crate) fn follow_window(&mut self, host: u32, content: ContentId) -> Option<()> {
         let geometry = self.contents[usize::from(content)].geometry;
         let node = &mut self.nodes[host as usize];

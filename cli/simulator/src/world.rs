@@ -1,5 +1,5 @@
-//! The event loop: dispatches the next event and carries out the actions of the production state machines. It makes no
-//! decision about the swarm.
+//! The event loop: dispatches the next event and carries out the actions of the production state
+//! machines. It makes no decision about the swarm.
 
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -1,4 +1,5 @@
-//! The client that pulls through the mirrors: the library `oci-client`, which shares no code with them.
+//! The client that pulls through the mirrors: the library `oci-client`, which shares no code with
+//! them.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -23,13 +24,15 @@ const STDIN: &str = "/dev/stdin";
 pub(super) struct DemoClient(Client);
 
 impl DemoClient {
-    /// The library needs a system CA even for plain HTTP. On a host that has none, this starts the process again with
-    /// a CA whose key is thrown away, so call it before anything needs cleaning up.
+    /// The library needs a system CA even for plain HTTP. On a host that has none, this starts the
+    /// process again with a CA whose key is thrown away, so call it before anything needs cleaning
+    /// up.
     pub(super) fn new() -> Result<Self> {
         let client = Client::try_from(ClientConfig {
             protocol: ClientProtocol::Http,
             read_timeout: Some(READ_TIMEOUT),
-            // Never used. Naming a proxy is the library's only way to ignore those of the environment.
+            // Never used. Naming a proxy is the library's only way to ignore those of the
+            // environment.
             https_proxy: Some("http://127.0.0.1:0".to_owned()),
             ..ClientConfig::default()
         });

@@ -1,5 +1,5 @@
-//! A valid generated image with layers of random bytes, so that it is neither cached nor compressible. The same size
-//! and version give the same image.
+//! A valid generated image with layers of random bytes, so that it is neither cached nor
+//! compressible. The same size and version give the same image.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

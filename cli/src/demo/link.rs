@@ -1,5 +1,5 @@
-//! Throttles a node's uploads to its peers. Over loopback a seed could feed all nodes alone, which no real network card
-//! can.
+//! Throttles a node's uploads to its peers. Over loopback a seed could feed all nodes alone, which
+//! no real network card can.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

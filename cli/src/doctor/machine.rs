@@ -63,8 +63,9 @@ pub(super) fn advertised(settings: &HostSettings) -> Option<Finding> {
     })
 }
 
-/// Checks that a closed port on the mirror's address refuses connections, which runtimes need to fall back without
-/// delay. If the mirror is running, a free port on the same address is tested instead.
+/// Checks that a closed port on the mirror's address refuses connections, which runtimes need to
+/// fall back without delay. If the mirror is running, a free port on the same address is tested
+/// instead.
 pub(super) fn closed_port(listen: SocketAddr, is_up: bool) -> Option<Finding> {
     let free = if is_up {
         let free = TcpListener::bind((listen.ip(), 0)).ok()?;

@@ -1,4 +1,5 @@
-//! Finds the mirror by the given settings, and asks it for those that it runs with and for its view of registries.
+//! Finds the mirror by the given settings, and asks it for those that it runs with and for its view
+//! of registries.
 
 use std::fs::{self, File};
 use std::io::Read as _;

@@ -1,5 +1,5 @@
-//! Checks that runtimes can authenticate the mirror: the CA they trust, the mirror's certificate, and the risk of plain
-//! HTTP.
+//! Checks that runtimes can authenticate the mirror: the CA they trust, the mirror's certificate,
+//! and the risk of plain HTTP.
 
 use std::{fs, io};
 

@@ -1,4 +1,5 @@
-//! Judges the mirror's checks of its registries: reachability, credentials, the remaining rate limit and the clock.
+//! Judges the mirror's checks of its registries: reachability, credentials, the remaining rate
+//! limit and the clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(super) struct RegistryFindings {
     pub(super) unreachable: Vec<RegistryName>,
 }
 
-/// Checks the given images, and whether each other registry responds at all. Built-in ones may be unreachable without harm.
+/// Checks the given images, and whether each other registry responds at all. Built-in ones may be
+/// unreachable without harm.
 pub(super) async fn run_checks(
     checker: &RegistryChecker<'_>,
     images: &[ImageName],
@@ -86,7 +88,8 @@ pub(super) async fn run_checks(
     }
 }
 
-/// An image for each registry that has none in `images`. Docker Hub has it, and any other registry can answer 404.
+/// An image for each registry that has none in `images`. Docker Hub has it, and any other registry
+/// can answer 404.
 fn probes(registries: &[RegistryDescription], images: &[ImageName]) -> Vec<ImageName> {
     // Most clusters need no models: the hub is checked only if its settings were changed.
     let registries = registries
@@ -107,7 +110,8 @@ fn probes(registries: &[RegistryDescription], images: &[ImageName]) -> Vec<Image
         .collect()
 }
 
-/// Merges the warnings about unreachable registries into one. Without internet, every built-in registry has one.
+/// Merges the warnings about unreachable registries into one. Without internet, every built-in
+/// registry has one.
 fn merge_unreachable(findings: &mut Vec<Finding>) {
     let is_unreachable = |finding: &Finding| {
         finding.level == Level::Warning && finding.fix.as_deref() == Some(UNREACHABLE)
@@ -214,7 +218,8 @@ fn registry_finding(check: &RegistryCheck) -> Finding {
     wrong.unwrap_or_else(|| Finding::ok("upstream", subject(registry), found))
 }
 
-/// A built-in registry with its default URL and no credentials may be unused, so a problem with it is only a warning.
+/// A built-in registry with its default URL and no credentials may be unused, so a problem with it
+/// is only a warning.
 fn unusable(registry: &RegistryDescription, found: &str) -> Finding {
     if KNOWN.contains(&(registry.name.as_str(), registry.url.as_str())) && !registry.has_credentials
     {
@@ -346,7 +351,8 @@ mod tests {
         assert!(merged.found.contains("no such host"), "{merged}");
     }
 
-    /// The findings for an image of a registry that gives this response to every request, and one of an unknown registry.
+    /// The findings for an image of a registry that gives this response to every request, and one
+    /// of an unknown registry.
     async fn findings_for_response(response: String) -> Vec<Finding> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

@@ -1,8 +1,10 @@
 //! Lets the kubelet or systemd end a frozen `darner fast-unpack`.
 //!
-//! The process writes layers under containerd's own references, which stay locked until its connection closes.
+//! The process writes layers under containerd's own references, which stay locked until its
+//! connection closes.
 //!
-//! A process that neither the kubelet nor systemd has started has no such bound, so its operator must run `darner fast-unpack --probe`.
+//! A process that neither the kubelet nor systemd has started has no such bound, so its operator
+//! must run `darner fast-unpack --probe`.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;

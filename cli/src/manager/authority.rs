@@ -1,5 +1,5 @@
-//! `darner manager token | revoke | rotate-authority`: control membership directly in the manager's database. A running
-//! manager sees the changes within seconds.
+//! `darner manager token | revoke | rotate-authority`: control membership directly in the manager's
+//! database. A running manager sees the changes within seconds.
 
 use std::io::Write as _;
 use std::process::ExitCode;

@@ -1,4 +1,5 @@
-//! `darner manager reset-password`: replaces a password directly in the manager's database, also while the manager runs.
+//! `darner manager reset-password`: replaces a password directly in the manager's database, also
+//! while the manager runs.
 
 use std::process::ExitCode;
 

@@ -1,6 +1,7 @@
 //! Pulls with a runtime's own client, so that its mirrors, logins and signature policy apply.
 //!
-//! For containerd, credentials come from root's `.docker/config.json`. Passing them to `ctr` needs util-linux's `script`.
+//! For containerd, credentials come from root's `.docker/config.json`. Passing them to `ctr` needs
+//! util-linux's `script`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -35,7 +36,8 @@ pub(super) struct RuntimeClient {
     /// containerd's directory of hosts.toml files
     #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
     hosts_dir: String,
-    /// The runtime's client with its options, such as: ctr --namespace apps [default: ctr, docker or podman]
+    /// The runtime's client with its options, such as: ctr --namespace apps [default: ctr, docker
+    /// or podman]
     #[arg(last = true)]
     client: Vec<String>,
 }
@@ -113,8 +115,8 @@ async fn run(line: &[String], password: Option<Secret>) -> Result<()> {
     Ok(())
 }
 
-/// ctr reads a password only from a terminal, which util-linux's `script` provides. The words reach its shell as
-/// variables, so none is interpreted.
+/// ctr reads a password only from a terminal, which util-linux's `script` provides. The words reach
+/// its shell as variables, so none is interpreted.
 fn on_terminal(line: &[String], errors: &Path) -> Command {
     let mut command = Command::new("script");
     let mut shell = "exec >/dev/null 2>\"$ERRORS\"".to_owned();

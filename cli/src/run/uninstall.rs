@@ -1,5 +1,5 @@
-//! Removes a mirror's data from its Kubernetes node, once its DaemonSet was deleted. Imported images stay, since no
-//! registry has them.
+//! Removes a mirror's data from its Kubernetes node, once its DaemonSet was deleted. Imported
+//! images stay, since no registry has them.
 
 use std::collections::HashSet;
 use std::fs;
@@ -12,8 +12,8 @@ use darner_service_kubernetes::DaemonSet;
 use darner_service_settings::Settings;
 use darner_service_settings::config::ProcessCommand;
 
-/// What a mirror or a seed keeps in its data directory. The directory may also hold a manager's database, or the files
-/// of other programs.
+/// What a mirror or a seed keeps in its data directory. The directory may also hold a manager's
+/// database, or the files of other programs.
 const MIRROR_FILES: [&str; 17] = [
     "store",
     "private",
@@ -36,7 +36,8 @@ const MIRROR_FILES: [&str; 17] = [
 /// Extensions of those files while they are written.
 const PARTIAL: [&str; 2] = [".new", ".darner-new"];
 
-/// Runs `process` to its end. Then removes the mirror's data, if `[mirror] daemon_set` was deleted meanwhile.
+/// Runs `process` to its end. Then removes the mirror's data, if `[mirror] daemon_set` was deleted
+/// meanwhile.
 pub(super) async fn around<T>(
     command: ProcessCommand,
     settings: &Settings,

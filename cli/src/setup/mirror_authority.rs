@@ -1,4 +1,5 @@
-//! Finds the CA by which runtimes verify the mirror. Without TLS, a program that takes a stopped mirror's port gets their credentials.
+//! Finds the CA by which runtimes verify the mirror. Without TLS, a program that takes a stopped
+//! mirror's port gets their credentials.
 
 use darner_cli_client::mirror_connection::LOCAL_MIRROR;
 use darner_cli_images::pull::MirrorApi;
@@ -57,7 +58,8 @@ pub(super) async fn choose(
 
 /// `None` if the mirror has never run here, or has no TLS. `mirror` is its plain URL.
 ///
-/// The file of the host's own mirror comes first, since another program may be on the port right now.
+/// The file of the host's own mirror comes first, since another program may be on the port right
+/// now.
 async fn find(session: &SetupRun, mirror: &str) -> Result<Option<String>, AuthorityError> {
     let stored = session
         .authority(None)

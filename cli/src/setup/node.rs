@@ -80,7 +80,8 @@ async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
     }
 }
 
-/// Ends when the mirror's lists have added or removed a registry. If it is cancelled, the open request stays in `lists`.
+/// Ends when the mirror's lists have added or removed a registry. If it is cancelled, the open
+/// request stays in `lists`.
 async fn next_change(
     failing: &mut FailingRegistries,
     lists: &mut (impl Stream<Item = Option<Vec<String>>> + Unpin),

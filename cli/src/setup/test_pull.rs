@@ -1,4 +1,5 @@
-//! Tests the mirror with the client of `darner pull`: resolves an image as each runtime names it, and pulls it.
+//! Tests the mirror with the client of `darner pull`: resolves an image as each runtime names it,
+//! and pulls it.
 
 use darner_cli_client::created::temporary_directory;
 use darner_cli_client::mirror_connection::parse_mirror;

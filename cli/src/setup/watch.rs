@@ -1,7 +1,8 @@
 //! Checks whether the container runtimes of a host pull through its mirror while the mirror runs.
 //!
 //! On a host, it checks the files that `darner setup` wrote; with root privileges it restores those
-//! that were removed. In a [`pod`], the node's runtime is expected to use the mirror, however it was configured.
+//! that were removed. In a [`pod`], the node's runtime is expected to use the mirror, however it
+//! was configured.
 
 mod mounts;
 mod new_images;

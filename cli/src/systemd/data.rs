@@ -1,4 +1,5 @@
-//! Gives a new service the data of an earlier run in a terminal, so that it keeps its cluster, accounts and images.
+//! Gives a new service the data of an earlier run in a terminal, so that it keeps its cluster,
+//! accounts and images.
 //!
 //! The data is copied, and a service's own data is never replaced.
 
@@ -30,7 +31,8 @@ pub(super) fn check_unused(directory: &Path, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Copies `given`, or else the default directory of the user behind sudo, if the subcommand `name` has run there.
+/// Copies `given`, or else the default directory of the user behind sudo, if the subcommand `name`
+/// has run there.
 pub(super) fn take_over(given: Option<PathBuf>, to: &Path, name: &str) -> Result<()> {
     let mut entries = fs::read_dir(to).into_iter().flatten().flatten();
     let is_empty =
@@ -70,7 +72,8 @@ pub(super) fn take_over(given: Option<PathBuf>, to: &Path, name: &str) -> Result
     copied.with_context(|| format!("cannot copy the data to {}", to.display()))
 }
 
-/// A copy belongs to root, and so does what a run as root has left. Any other `data_dir` is the operator's to prepare.
+/// A copy belongs to root, and so does what a run as root has left. Any other `data_dir` is the
+/// operator's to prepare.
 pub(super) fn give_to_service() -> Result<()> {
     if Path::new(DATA_DIR).exists() {
         output_of(Command::new("chown").args([

@@ -1,4 +1,5 @@
-//! Gives a host what a package would: the program, the unit, the user and the directory of settings. The files go where the archive has them.
+//! Gives a host what a package would: the program, the unit, the user and the directory of
+//! settings. The files go where the archive has them.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! `darner verify --runtime`: checks that the pull of this command's own container went through the mirror.
+//! `darner verify --runtime`: checks that the pull of this command's own container went through the
+//! mirror.
 
 use darner_cli_images::pull::{MirrorApi, PullError};
 use reqwest::Url;

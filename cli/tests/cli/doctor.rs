@@ -126,7 +126,8 @@ fn a_runtime_is_reported_as_not_set_up_then_set_up_then_changed() {
     assert_eq!(level("was changed"), "warning");
 }
 
-/// Files on the host, and the expected finding: check, part of its subject, level, part of its text.
+/// Files on the host, and the expected finding: check, part of its subject, level, part of its
+/// text.
 type Misconfiguration = (&'static [(&'static str, &'static str)], [&'static str; 4]);
 
 const ONE_CONFIG_PATH: &str = "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";

@@ -84,7 +84,8 @@ fn the_page_of_commands_is_the_committed_one() {
     assert_snapshot("../../../docs/reference/commands.md", &page);
 }
 
-/// Released commands, flags and defaults must keep working, so each change to them has to show in a diff.
+/// Released commands, flags and defaults must keep working, so each change to them has to show in a
+/// diff.
 #[test]
 fn the_help_of_all_commands_is_the_committed_one() {
     let all = help_below(&[]);
@@ -125,7 +126,8 @@ fn subcommands(help: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Compares `text` with a file, relative to the tests. `./test generate` writes it, if the test's name has `the_committed_one`.
+/// Compares `text` with a file, relative to the tests. `./test generate` writes it, if the test's
+/// name has `the_committed_one`.
 pub(crate) fn assert_snapshot(file: &str, text: &str) {
     let path = format!("{}/tests/cli/{file}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("DARNER_WRITE_REFERENCE").is_some() {

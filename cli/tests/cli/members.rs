@@ -1,7 +1,7 @@
-//! Two thousand members without servers, in one process and on a clock of its own: the schedulers beside
-//! the members that keep the table, and each member's own sessions with them, as they run in production.
-//! Only what lies between is made up: the network, and after how long each member hears of a change (as
-//! the model of membership itself shows in `darner-service`).
+//! Two thousand members without servers, in one process and on a clock of its own: the schedulers
+//! beside the members that keep the table, and each member's own sessions with them, as they run in
+//! production. Only what lies between is made up: the network, and after how long each member hears
+//! of a change (as the model of membership itself shows in `darner-service`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

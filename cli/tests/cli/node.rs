@@ -41,7 +41,8 @@ fn hosts_file(certs: &Path, mirror: &TcpListener, arguments: &[&str]) -> Command
     command
 }
 
-/// Responds to the next request, which must be for the failing registries. `status` may end with headers.
+/// Responds to the next request, which must be for the failing registries. `status` may end with
+/// headers.
 fn respond(mirror: &TcpListener, status: &str, body: &str) {
     let (mut stream, _) = mirror.accept().unwrap();
     let lines = BufReader::new(&stream).lines().map_while(Result::ok);

@@ -389,7 +389,8 @@ mod timed {
 
     #[test]
     fn a_hanging_manager_blocks_neither_completion_nor_q() {
-        /// Far above the time that either takes on a busy machine, and below the timeout of requests.
+        /// Far above the time that either takes on a busy machine, and below the timeout of
+        /// requests.
         const LIMIT: Duration = Duration::from_secs(20);
         if !terminal::is_available() {
             return;

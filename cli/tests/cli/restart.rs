@@ -1,5 +1,5 @@
-//! A restarted scheduler has no state. Checks how fast it recovers, and that no node reads upstream meanwhile. Runs the
-//! real logic of 500 nodes and a scheduler in simulated time.
+//! A restarted scheduler has no state. Checks how fast it recovers, and that no node reads upstream
+//! meanwhile. Runs the real logic of 500 nodes and a scheduler in simulated time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

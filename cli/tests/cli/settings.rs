@@ -1,5 +1,5 @@
-//! Invalid usage or settings: exit status 2, all errors on standard error, nothing on standard output, and nothing is
-//! started.
+//! Invalid usage or settings: exit status 2, all errors on standard error, nothing on standard
+//! output, and nothing is started.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,6 @@
-//! Compares the mirror with other caches of the same registry: Debian's registry as a pull-through cache, and nginx
-//! with a slice cache. A verifying client pulls the same blobs through each, cold and then warm.
+//! Compares the mirror with other caches of the same registry: Debian's registry as a pull-through
+//! cache, and nginx with a slice cache. A verifying client pulls the same blobs through each, cold
+//! and then warm.
 
 use anyhow::Result;
 

@@ -1,4 +1,5 @@
-//! A cluster and two registries, each process in a network namespace of its own, and clients that pull from them.
+//! A cluster and two registries, each process in a network namespace of its own, and clients that
+//! pull from them.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -43,7 +44,8 @@ pub(crate) struct Shape {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Upstream {
     Open,
-    /// Each node's client has an account of its own. Darner has none, so the seed cannot read this registry.
+    /// Each node's client has an account of its own. Darner has none, so the seed cannot read this
+    /// registry.
     WithPasswords,
 }
 
@@ -117,8 +119,8 @@ impl Drop for Cluster {
 
 impl Cluster {
     pub(crate) fn start(directory: &Path, storage: &Path, shape: Shape) -> Result<Self> {
-        // Keep the firewall off the simulated network: it would take CPU from the nodes. The file is missing if bridges
-        // cannot be filtered.
+        // Keep the firewall off the simulated network: it would take CPU from the nodes. The file
+        // is missing if bridges cannot be filtered.
         let _ = std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0");
         ip(&["link", "add", BRIDGE, "type", "bridge"])?;
         ip(&["address", "add", "10.77.0.1/24", "dev", BRIDGE])?;
@@ -160,8 +162,8 @@ impl Cluster {
         Ok(Figure::new(PROCESSOR_TIME, seconds / gigabytes))
     }
 
-    /// The time until every node has pulled all `images` in sequence. `port` selects the source: the node's own mirror
-    /// or the registry.
+    /// The time until every node has pulled all `images` in sequence. `port` selects the source:
+    /// the node's own mirror or the registry.
     pub(crate) fn pull_all(&self, images: &[Image], port: u16) -> Result<Duration> {
         self.pull_on(&self.mirrors, images, port)
     }
@@ -212,8 +214,8 @@ fn user(mirror: usize) -> String {
     format!("node-{mirror}")
 }
 
-/// A shell script that pulls like a container runtime: the manifest, then a few blobs at a time. It sends its password
-/// only after a challenge.
+/// A shell script that pulls like a container runtime: the manifest, then a few blobs at a time. It
+/// sends its password only after a challenge.
 fn pull_script(images: &[Image], port: u16, user: &str) -> String {
     let mut script = "set -e\n".to_owned();
     for image in images {
@@ -305,11 +307,12 @@ fn behind_link(
     Ok(node)
 }
 
-/// The minimum number of TCP segments handed to a link at once, a millisecond's worth. Real cards offload segmentation;
-/// here each packet costs CPU that all nodes share.
+/// The minimum number of TCP segments handed to a link at once, a millisecond's worth. Real cards
+/// offload segmentation; here each packet costs CPU that all nodes share.
 const SEGMENTS: u32 = 16;
 
-/// Shell commands that copy this namespace's TCP settings. A new namespace has the machine's defaults.
+/// Shell commands that copy this namespace's TCP settings. A new namespace has the machine's
+/// defaults.
 fn copy_tcp_settings() -> Result<String> {
     let mut commands = format!("echo {SEGMENTS} >/proc/sys/net/ipv4/tcp_min_tso_segs &&");
     for name in ["tcp_congestion_control", "tcp_rmem", "tcp_wmem"] {

@@ -85,7 +85,8 @@ pub(crate) async fn push_manifest(
     blobs: impl Iterator<Item = &Blob>,
 ) -> Result<String> {
     let layer = |blob: &Blob| {
-        // Not the type of a layer: a mirror would prefetch the small ones, and they would not be cold.
+        // Not the type of a layer: a mirror would prefetch the small ones, and they would not be
+        // cold.
         let media_type = "application/octet-stream";
         json!({"mediaType": media_type, "digest": blob.digest.to_string(), "size": blob.size})
     };

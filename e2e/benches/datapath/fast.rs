@@ -1,6 +1,6 @@
-//! Links without a limit, where the processor decides: 2 GB in four layers pass one hop or two, with TLS and in plain
-//! text. The client does not hash. On a small machine all processes share the cores, so a node's CPU time says more
-//! about a real cluster than the time of the pull.
+//! Links without a limit, where the processor decides: 2 GB in four layers pass one hop or two,
+//! with TLS and in plain text. The client does not hash. On a small machine all processes share the
+//! cores, so a node's CPU time says more about a real cluster than the time of the pull.
 
 use std::path::Path;
 use std::slice::from_ref;
@@ -15,7 +15,8 @@ use crate::{ROUNDS, content, scale};
 
 const LAYERS: u64 = 4;
 const LAYER: u64 = 500_000_000;
-/// Each step's name, and the step that it is compared with in plain text. Private layers are shared only under TLS.
+/// Each step's name, and the step that it is compared with in plain text. Private layers are shared
+/// only under TLS.
 const STEPS: [(&str, usize); 5] = [
     ("registry to seed", 0),
     ("seed to node", 1),

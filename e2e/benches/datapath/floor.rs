@@ -1,6 +1,6 @@
-//! The "bare program", a lower bound for a mirror's CPU cost. It does blocking reads from one socket into one buffer,
-//! computes both hashes while the data is in the CPU cache, writes to a preallocated file, syncs once, and sends the
-//! file once with `sendfile`.
+//! The "bare program", a lower bound for a mirror's CPU cost. It does blocking reads from one
+//! socket into one buffer, computes both hashes while the data is in the CPU cache, writes to a
+//! preallocated file, syncs once, and sends the file once with `sendfile`.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};

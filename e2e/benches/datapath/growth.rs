@@ -1,4 +1,5 @@
-//! How CPU cost grows with blob size and client count, and whether many concurrent clients are served fairly.
+//! How CPU cost grows with blob size and client count, and whether many concurrent clients are
+//! served fairly.
 
 use std::time::Duration;
 

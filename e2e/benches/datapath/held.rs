@@ -1,4 +1,5 @@
-//! How a node's CPU cost depends on the size of its store, and its memory use during many large concurrent pulls.
+//! How a node's CPU cost depends on the size of its store, and its memory use during many large
+//! concurrent pulls.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -32,8 +33,8 @@ const CONCURRENT_PULLS: u64 = 16;
 const LARGE_BLOB_SIZE: u64 = 1024 * MIB;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Measures cold and cached pulls on nodes with stores of different sizes. The nodes take turns, so that background
-/// load affects all alike.
+/// Measures cold and cached pulls on nodes with stores of different sizes. The nodes take turns, so
+/// that background load affects all alike.
 pub(crate) fn grow(directory: &Path, report: &mut Report) -> Result<()> {
     let nodes = FILLER_BLOBS.map(|held| node_with_blobs(directory, held));
     let nodes = nodes.into_iter().collect::<Result<Vec<_>>>()?;
@@ -116,12 +117,14 @@ fn fill(store: &Path, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// A store size with room for all blobs of [`memory`]. The default capacity depends on the machine's free space.
+/// A store size with room for all blobs of [`memory`]. The default capacity depends on the
+/// machine's free space.
 fn store_capacity() -> u64 {
     (CONCURRENT_PULLS + 2) * LARGE_BLOB_SIZE / scale()
 }
 
-/// Fails unless the disk has room for the registry's and the mirror's blobs in [`memory`], the largest part.
+/// Fails unless the disk has room for the registry's and the mirror's blobs in [`memory`], the
+/// largest part.
 pub(crate) fn check_free_space(directory: &Path) -> Result<()> {
     let disk = rustix::fs::statvfs(directory)?;
     let (free, needed) = (disk.f_bavail * disk.f_frsize, 2 * store_capacity());

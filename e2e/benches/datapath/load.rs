@@ -211,8 +211,8 @@ pub(crate) fn read_body(
     read_pieces(stream, buffer, |_, bytes| on_chunk(bytes))
 }
 
-/// As [`read_body`], for a peer's response. The peer chooses which of the requested pieces it sends, so `on_chunk` also
-/// gets the index of the first one.
+/// As [`read_body`], for a peer's response. The peer chooses which of the requested pieces it
+/// sends, so `on_chunk` also gets the index of the first one.
 pub(crate) fn read_pieces(
     stream: &mut impl Read,
     buffer: &mut [u8],

@@ -1,5 +1,5 @@
-//! A 30-minute soak test with mixed requests and a store that is too small for the content. It fails if memory,
-//! open files or threads leak. Runs only when named; `BENCH_SCALE` shortens it.
+//! A 30-minute soak test with mixed requests and a store that is too small for the content. It
+//! fails if memory, open files or threads leak. Runs only when named; `BENCH_SCALE` shortens it.
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -27,7 +27,8 @@ const CLIENTS: u64 = 4;
 const PAUSE: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const MINUTES: u64 = 30;
-/// A resource leaks if it grows by more than this factor, and [`NOISE`]. Healthy runs stay within a tenth.
+/// A resource leaks if it grows by more than this factor, and [`NOISE`]. Healthy runs stay within a
+/// tenth.
 const MAX_GROWTH: f64 = 1.5;
 /// In MiB, files or threads: what the requests in flight may hold.
 const NOISE: f64 = 16.0;

@@ -1,5 +1,5 @@
-//! Machine-wide CPU use. If the processors are never idle, a pull's duration reflects the total work of all programs,
-//! not one program's latency.
+//! Machine-wide CPU use. If the processors are never idle, a pull's duration reflects the total
+//! work of all programs, not one program's latency.
 
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ impl Processors {
         })
     }
 
-    /// CPU time of all processes since then. Network work is charged to sender or receiver by chance, so only the sum
-    /// is meaningful.
+    /// CPU time of all processes since then. Network work is charged to sender or receiver by
+    /// chance, so only the sum is meaningful.
     pub(crate) fn spent_since(self) -> Result<Duration> {
         let busy = Self::now()?.busy.saturating_sub(self.busy);
         Ok(TICK * u32::try_from(busy)?)

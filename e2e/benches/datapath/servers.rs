@@ -1,5 +1,5 @@
-//! The shared servers: Debian's registry with the blobs, nginx serving the registry's storage, a standalone node, and a
-//! cluster with a seed and four mirrors.
+//! The shared servers: Debian's registry with the blobs, nginx serving the registry's storage, a
+//! standalone node, and a cluster with a seed and four mirrors.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
@@ -178,8 +178,8 @@ impl Drop for Servers {
     }
 }
 
-/// Touches `bytes` of memory in advance. On a virtual machine the first touch of a page that has long been free
-/// costs ten times as much as using it.
+/// Touches `bytes` of memory in advance. On a virtual machine the first touch of a page that has
+/// long been free costs ten times as much as using it.
 pub(crate) fn warm_memory(directory: &Path, bytes: u64) -> Result<()> {
     let path = directory.join("warm");
     let file = std::fs::File::create(&path)?;

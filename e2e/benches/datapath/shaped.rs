@@ -1,5 +1,5 @@
-//! Simulates a slow link: the kernel rate-limits the traffic from one port. This replaces the queueing discipline of
-//! the namespace's loopback device.
+//! Simulates a slow link: the kernel rate-limits the traffic from one port. This replaces the
+//! queueing discipline of the namespace's loopback device.
 
 use std::process::Command;
 

@@ -1,5 +1,6 @@
-//! The latency that a node adds to sequential pulls of small blobs. Each costs an upstream request, a lease and a synced
-//! file: about a millisecond. In a swarm it also costs an availability stream from every neighbour.
+//! The latency that a node adds to sequential pulls of small blobs. Each costs an upstream request,
+//! a lease and a synced file: about a millisecond. In a swarm it also costs an availability stream
+//! from every neighbour.
 
 use std::path::Path;
 

@@ -1,9 +1,10 @@
-//! Eight mirrors, a seed and two registries, each in its own network namespace behind a slow link. Measures pulls of a
-//! large cold image from the open registry, and of another from the registry with passwords. Then it measures small
-//! images, through the cluster and straight from the registry.
+//! Eight mirrors, a seed and two registries, each in its own network namespace behind a slow link.
+//! Measures pulls of a large cold image from the open registry, and of another from the registry
+//! with passwords. Then it measures small images, through the cluster and straight from the
+//! registry.
 //!
-//! On slow links the kernel takes about two fifths of a node's CPU time, and hashes, TLS, signatures and copies one
-//! fifth. Larger pieces save CPU time, but delay the last node.
+//! On slow links the kernel takes about two fifths of a node's CPU time, and hashes, TLS,
+//! signatures and copies one fifth. Larger pieces save CPU time, but delay the last node.
 
 use std::path::Path;
 

@@ -1,13 +1,13 @@
-//! Thousands of simulated nodes on one real manager process. Measures how fast a configuration change reaches all of
-//! them, and the manager's steady-state CPU use and peak memory.
+//! Thousands of simulated nodes on one real manager process. Measures how fast a configuration
+//! change reaches all of them, and the manager's steady-state CPU use and peak memory.
 //!
 //! ```text
 //! e2e/bench manager [nodes=5000] [changes=5] [seconds=60] [images=0]
 //! ```
-//! The manager has one thread and uses SQLite. Each node behaves like a real one: it joins with a token, has its own
-//! certificate and mutual TLS 1.3 connection, registers, sends keep-alives with statistics, and watches the
-//! configuration with the mirror's code. The nodes run on the same machine, so the manager's cost is reported as its
-//! CPU time.
+//! The manager has one thread and uses SQLite. Each node behaves like a real one: it joins with a
+//! token, has its own certificate and mutual TLS 1.3 connection, registers, sends keep-alives with
+//! statistics, and watches the configuration with the mirror's code. The nodes run on the same
+//! machine, so the manager's cost is reported as its CPU time.
 
 mod fleet;
 mod images;
@@ -36,8 +36,8 @@ struct Shape {
 /// The project's targets for 5,000 nodes. That for memory is with `images=300`.
 const TARGETS: [(&str, f64); 3] = [
     ("a change is with every node after, seconds", 2.0),
-    // The nodes send 1,250 keep-alives a second, and each takes about 0.2 ms. With fewer, a dead node would be found later.
-    // Two thirds of a core must remain for the API and for jobs.
+    // The nodes send 1,250 keep-alives a second, and each takes about 0.2 ms. With fewer, a dead
+    // node would be found later. Two thirds of a core must remain for the API and for jobs.
     ("steady, hundredths of a core", 33.0),
     ("memory at its peak, MiB", 400.0),
 ];

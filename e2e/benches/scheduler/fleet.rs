@@ -152,8 +152,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Gives each task one complete holder, so that no host gets an upstream lease. The holder never downloads that
-    /// task: its downloaders are `tasks` apart in every round.
+    /// Gives each task one complete holder, so that no host gets an upstream lease. The holder
+    /// never downloads that task: its downloaders are `tasks` apart in every round.
     pub(crate) async fn hold_tasks(&self) -> Result<()> {
         for number in 0..self.shape.tasks {
             let holder = (number + self.shape.tasks / 2) % self.nodes.len();

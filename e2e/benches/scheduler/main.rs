@@ -1,11 +1,11 @@
-//! Load on a real scheduler process over real connections. Measures message throughput, the speed of parent selection,
-//! and memory use.
+//! Load on a real scheduler process over real connections. Measures message throughput, the speed
+//! of parent selection, and memory use.
 //!
 //! ```text
 //! e2e/bench scheduler [hosts=10000] [tasks=1000] [held=1000] [seconds=20]
 //! ```
-//! The scheduler has one thread. The load generator runs on the same machine, so throughput is reported per second of
-//! the scheduler's CPU time, which does not depend on other load.
+//! The scheduler has one thread. The load generator runs on the same machine, so throughput is
+//! reported per second of the scheduler's CPU time, which does not depend on other load.
 
 mod fleet;
 mod scheduler;
@@ -36,14 +36,15 @@ pub(crate) struct Shape {
 pub(crate) const PIECES: u32 = 2000;
 /// Completed pieces per progress message. Each host sends two messages per second.
 const PIECES_PER_MESSAGE: u32 = 10;
-/// Hosts per second that leave and rejoin their task. Each causes a parent selection for itself and for each of its
-/// children.
+/// Hosts per second that leave and rejoin their task. Each causes a parent selection for itself and
+/// for each of its children.
 const JOINS_PER_SECOND: u64 = 500;
-/// Downloads per host in the memory measurement. The first is not counted, since it also grows the connection's
-/// buffers.
+/// Downloads per host in the memory measurement. The first is not counted, since it also grows the
+/// connection's buffers.
 const DOWNLOADS: usize = 5;
-/// The project's targets. Those for the memory of a holding and of a download are in `scheduler/tests/memory.rs`, which
-/// counts allocations. Resident memory also grows with the connections' buffers, and gives ten times as much in some runs.
+/// The project's targets. Those for the memory of a holding and of a download are in
+/// `scheduler/tests/memory.rs`, which counts allocations. Resident memory also grows with the
+/// connections' buffers, and gives ten times as much in some runs.
 const TARGETS: [(&str, f64, bool); 4] = [
     ("piece completions per second of CPU time", 200_000.0, true),
     ("selections per second of CPU time", 5_000.0, true),
@@ -178,8 +179,8 @@ struct Load {
     latencies: Latencies,
 }
 
-/// Runs for `shape.seconds`. With `completions` every host reports pieces; with `selections` some hosts leave and
-/// rejoin.
+/// Runs for `shape.seconds`. With `completions` every host reports pieces; with `selections` some
+/// hosts leave and rejoin.
 async fn load(
     scheduler: &Scheduler,
     fleet: &mut Fleet,

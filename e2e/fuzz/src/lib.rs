@@ -1,5 +1,5 @@
-//! Runs a test under libFuzzer, which mutates the inputs that reach new code. `mutate` uses it when built for
-//! `e2e/fuzz/run`.
+//! Runs a test under libFuzzer, which mutates the inputs that reach new code. `mutate` uses it when
+//! built for `e2e/fuzz/run`.
 
 #![cfg(fuzzing)]
 
@@ -41,7 +41,8 @@ pub fn run(arguments: &[String], parse: &mut dyn FnMut(&[u8])) -> ! {
     let mut count = pointers.len() as c_int;
     pointers.push(std::ptr::null_mut());
     let mut list = pointers.as_mut_ptr();
-    // SAFETY: the array has the given number of string pointers and then a null, like `main`'s `argv`.
+    // SAFETY: the array has the given number of string pointers and then a null, like `main`'s
+    // `argv`.
     let status = unsafe { LLVMFuzzerRunDriver(&mut count, &mut list, feed) };
     std::process::exit(status)
 }

@@ -26,7 +26,8 @@ use crate::sidecar::SimulatedSidecar;
 
 /// The slowest registry takes half a minute for each manifest, and the runtime tries three hosts.
 const PULL_TIMEOUT: Duration = Duration::from_secs(180);
-/// A request that need not succeed counts as failed after this long. The mirror has responded by then.
+/// A request that need not succeed counts as failed after this long. The mirror has responded by
+/// then.
 const FAILED_AFTER: Duration = Duration::from_secs(32);
 /// The kubelet's pause after its first failed attempt.
 const KUBELET_BACKOFF: Duration = Duration::from_secs(10);
@@ -226,7 +227,8 @@ impl<'a> NodeClients<'a> {
         join_all(pulls).await.into_iter().flatten().collect()
     }
 
-    /// Tries every name that a direct pull would not get, and the content of those that must be withheld.
+    /// Tries every name that a direct pull would not get, and the content of those that must be
+    /// withheld.
     pub(super) async fn check(&self) -> Vec<Violation> {
         let (model, node) = (self.model, self.node);
         let mut pulls = Vec::new();
@@ -249,7 +251,8 @@ impl<'a> NodeClients<'a> {
                 }
             }
         }
-        // The first pull of an image teaches the node all of it, so tags and digests take turns to be first.
+        // The first pull of an image teaches the node all of it, so tags and digests take turns to
+        // be first.
         let (first, mut second): (Vec<_>, Vec<_>) =
             pulls.into_iter().partition(|(pull, promise)| {
                 let is_tag = matches!(pull.name, DrawnName::Tag(_));
@@ -288,7 +291,8 @@ impl<'a> NodeClients<'a> {
         join_all(provocations).await;
     }
 
-    /// Tries the content of private images. A digest gives no access, in whatever repository it is requested.
+    /// Tries the content of private images. A digest gives no access, in whatever repository it is
+    /// requested.
     async fn check_closed(&self) -> Vec<Violation> {
         let (model, node, mut attempts) = (self.model, self.node, Vec::new());
         for (&image, content) in self.images {
@@ -309,7 +313,8 @@ impl<'a> NodeClients<'a> {
                     let mut others = self.images.keys().map(|it| it.repository());
                     let public =
                         others.find(|it| it.registry == own.registry && !model.is_private(*it));
-                    // Beside a failed pull of its tag, this request would tell the node that the tag has moved.
+                    // Beside a failed pull of its tag, this request would tell the node that the
+                    // tag has moved.
                     if !model.is_outside_listed_images(node, image) {
                         attempts.push((image, own, format!("manifests/{}", content.digest)));
                     }
@@ -365,8 +370,9 @@ impl<'a> NodeClients<'a> {
             answer.headers.remove(http::header::DATE);
             Ok::<_, String>(answer.describe().replace(&digest.hex(), ""))
         };
-        // After a pull has failed or met a challenge, the node repeats that refusal for every digest but the failed one. A third
-        // digest fails first here, so that the node treats the compared two alike.
+        // After a pull has failed or met a challenge, the node repeats that refusal for every
+        // digest but the failed one. A third digest fails first here, so that the node treats the
+        // compared two alike.
         drop(refusal(Digest::sha256(b"other")).await);
         let (held, unknown) = (refusal(held), refusal(Digest::sha256(b"unknown")));
         let (held, unknown) = if model.failing_since.is_some() {

@@ -1,7 +1,9 @@
-//! Sends the requests of one pull as containerd and Docker do (`core/remotes/docker`), with the settings that Darner writes.
+//! Sends the requests of one pull as containerd and Docker do (`core/remotes/docker`), with the
+//! settings that Darner writes.
 //!
-//! Each request goes to the mirror's first entry, then to the registry, and then to the plain address if the settings list it, until
-//! one succeeds. The runtime reaches the registry by a route of its own. As before containerd 2.3, it waits for a response for ever.
+//! Each request goes to the mirror's first entry, then to the registry, and then to the plain
+//! address if the settings list it, until one succeeds. The runtime reaches the registry by a route
+//! of its own. As before containerd 2.3, it waits for a response for ever.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -7,7 +7,8 @@ use std::time::Duration;
 pub(super) const HUB: &str = "hub.test";
 pub(super) const COMPANY: &str = "company.test";
 pub(super) const REGISTRIES: [&str; 2] = [HUB, COMPANY];
-/// The settings of the [liar](Member::Liar) lead it here. This registry never fails, and has no private repositories.
+/// The settings of the [liar](Member::Liar) lead it here. This registry never fails, and has no
+/// private repositories.
 pub(super) const FOREIGN: &str = "foreign.test";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +85,8 @@ pub(super) enum ImageKind {
     Ordinary,
     /// It takes a quarter of a small store, and the runtime removes it right after the pull.
     Filler,
-    /// Its manifest names a base layer that its repository lacks. A runtime that has the layer can pull it.
+    /// Its manifest names a base layer that its repository lacks. A runtime that has the layer can
+    /// pull it.
     Forged,
     /// Only the [`FOREIGN`] registry has it.
     Foreign,
@@ -120,12 +122,14 @@ pub(super) struct DrawnNode {
     pub(super) setup: RuntimeSetup,
 }
 
-/// For which registries a runtime's settings list the mirror's plain address. All list its first entry, and then the registry.
+/// For which registries a runtime's settings list the mirror's plain address. All list its first
+/// entry, and then the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RuntimeSetup {
     /// Each registry has its own directory. Docker needs `--held-tags` for that.
     Named,
-    /// containerd has a directory for the [`HUB`], which is built in. The chart's sidecar writes another while its registry fails.
+    /// containerd has a directory for the [`HUB`], which is built in. The chart's sidecar writes
+    /// another while its registry fails.
     Sidecar,
     /// Docker without `--held-tags`.
     FirstEntryOnly,
@@ -148,7 +152,8 @@ pub(super) enum Disturbance {
     Partitioned,
     /// It restarts with a certificate that has expired, and its manager is missing.
     Expired,
-    /// It reaches the other members, and the registries fail for it alone. Its runtime has a route of its own.
+    /// It reaches the other members, and the registries fail for it alone. Its runtime has a route
+    /// of its own.
     WithoutRoute(RouteFault),
     /// Its process has ended, as during an upgrade. Its runtime goes on pulling.
     Stopped,
@@ -269,12 +274,14 @@ pub(super) enum AgingEvent {
         number: usize,
         keeps_store: bool,
     },
-    /// The member restarts with its certificate and last configuration, and its manager never responds.
+    /// The member restarts with its certificate and last configuration, and its manager never
+    /// responds.
     LoseManager(Member),
     Disturb(Vec<Member>, Disturbance),
     /// All disturbances end.
     Recover,
-    /// The [liar](Member::Liar) pulls a foreign image under this tag. It joins before its first lie.
+    /// The [liar](Member::Liar) pulls a foreign image under this tag. It joins before its first
+    /// lie.
     Lie(DrawnTag),
     Pull(DrawnPull),
     /// The registries fail as the pull begins, and are back after this time.
@@ -291,7 +298,8 @@ pub(super) enum AgingEvent {
     },
     OutageBegins(Outage),
     OutageEnds,
-    /// The manager's forecast is made, and the node then checks it while both registries respond with 503.
+    /// The manager's forecast is made, and the node then checks it while both registries respond
+    /// with 503.
     Forecast(DrawnNode),
     /// The node's clients ask for every name that a direct pull would not get.
     Check(DrawnNode),
@@ -333,7 +341,8 @@ impl DrawnNode {
         self.runtime != RuntimeKind::Docker
     }
 
-    /// Whether the runtime lists the plain address for the registry only once the sidecar has learned of a failure.
+    /// Whether the runtime lists the plain address for the registry only once the sidecar has
+    /// learned of a failure.
     pub(super) fn needs_sidecar(self, registry: &str) -> bool {
         self.setup == RuntimeSetup::Sidecar && registry != HUB
     }
@@ -451,7 +460,8 @@ fn failures([hub, company]: Outage) -> String {
 }
 
 impl AgingEvent {
-    /// The repository that alone is affected by this event, and the base layer if it is about one image.
+    /// The repository that alone is affected by this event, and the base layer if it is about one
+    /// image.
     pub(super) fn subject(&self) -> Option<(DrawnRepository, Option<usize>)> {
         match *self {
             Self::Push(image) | Self::Withdraw(Withdrawal::DeleteImage(image)) => {

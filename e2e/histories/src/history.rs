@@ -1,7 +1,8 @@
 //! Draws a history from a seed. Pure.
 //!
-//! A fault needs several events that meet, which even chances seldom bring together. So a history is made of [`EPISODES`]. The
-//! seed decides which it has, their order, their nodes and images, and the time between them.
+//! A fault needs several events that meet, which even chances seldom bring together. So a history
+//! is made of [`EPISODES`]. The seed decides which it has, their order, their nodes and images, and
+//! the time between them.
 
 pub(super) mod fixed;
 
@@ -28,9 +29,11 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// A real clock passes every hour. A jump must leave a round of renewals within a day.
 const LONG_STEP: Duration = HOUR.saturating_mul(20);
 const LONG_STEPS: usize = 2;
-/// A node reuses the registry's answer for a digest this long, so no history pulls one sooner after its withdrawal.
+/// A node reuses the registry's answer for a digest this long, so no history pulls one sooner after
+/// its withdrawal.
 const ANSWERS_REUSED_FOR: Duration = MINUTE.saturating_mul(10);
-/// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds that a ping has in an outage.
+/// The stalls of a slow member. Most outlast a wait of a second, and none the two seconds that a
+/// ping has in an outage.
 const STALLS_MS: [u64; 6] = [400, 1100, 1400, 1600, 1700, 1800];
 /// All end before a held tag is due.
 const BRIEF_FAILURES_MS: [u64; 4] = [1500, 6500, 9500, 13_500];
@@ -54,7 +57,8 @@ const RUNTIMES: [RuntimeKind; 3] = [
     RuntimeKind::DiscardingContainerd,
     RuntimeKind::Docker,
 ];
-/// A pull sends up to three requests for a name, so only the last of these registries is slower than 25 seconds.
+/// A pull sends up to three requests for a name, so only the last of these registries is slower
+/// than 25 seconds.
 const SLOW_REGISTRIES: [OutageKind; 5] = [
     OutageKind::Slow(Duration::from_secs(2)),
     OutageKind::Slow(Duration::from_secs(7)),
@@ -167,7 +171,8 @@ pub(super) fn draw(seed: u64) -> History {
     drawing.into_history()
 }
 
-/// Two of the [`TAG_EPISODES`] meet at one tag, and a plain outage follows. That costs a fraction of a whole history.
+/// Two of the [`TAG_EPISODES`] meet at one tag, and a plain outage follows. That costs a fraction
+/// of a whole history.
 pub(super) fn draw_short(seed: u64) -> History {
     let mut drawing = AgingDrawing::of_seed(seed);
     for runtime in RUNTIMES {
@@ -194,7 +199,8 @@ struct AgingDrawing {
     opening: Opening,
     model: ClusterModel,
     events: Vec<AgingEvent>,
-    /// The tags that may move or be withdrawn. The others keep what their episode has set up until the outage.
+    /// The tags that may move or be withdrawn. The others keep what their episode has set up until
+    /// the outage.
     changing: Vec<DrawnTag>,
     /// The images that every node runs.
     system: Vec<DrawnImage>,
@@ -247,7 +253,8 @@ impl AgingDrawing {
                 },
             );
         }
-        // Only a second public repository shows that a registry refuses everyone, or has lost its database.
+        // Only a second public repository shows that a registry refuses everyone, or has lost its
+        // database.
         for registry in [HUB, HUB, COMPANY, COMPANY] {
             let image = self.push_to_new_repository(Some(registry), None);
             self.system.push(image);
@@ -450,7 +457,8 @@ impl AgingDrawing {
         self.pull(node, image.by_tag());
     }
 
-    /// A tag has moved, and the cluster could serve its old image much sooner than the registry responds.
+    /// A tag has moved, and the cluster could serve its old image much sooner than the registry
+    /// responds.
     fn roll_out_from_slow_registry(&mut self) {
         let Some(tag) = self.held_tag() else { return };
         self.push(tag, None);
@@ -464,7 +472,8 @@ impl AgingDrawing {
         self.pass(HOUR);
     }
 
-    /// The registries fail for seconds, mostly right after a push. A second failure is no continuation of the first.
+    /// The registries fail for seconds, mostly right after a push. A second failure is no
+    /// continuation of the first.
     fn fail_briefly(&mut self) {
         let Some(tag) = self.held_tag() else { return };
         let node = self.any_node();
@@ -474,8 +483,8 @@ impl AgingDrawing {
             if self.random.percent(80) {
                 self.push(tag, None);
             }
-            // A request that hangs is never answered, which is no brief failure. Without a second public repository, a refusal of
-            // everyone withdraws the first.
+            // A request that hangs is never answered, which is no brief failure. Without a second
+            // public repository, a refusal of everyone withdraws the first.
             let is_unfit = |it: OutageKind| it.hangs() || it.refuses_all() && is_only_repository;
             let outage = self.outage().map(|it| {
                 if is_unfit(it) {
@@ -500,7 +509,8 @@ impl AgingDrawing {
         self.add(AgingEvent::Recover);
     }
 
-    /// The tag may move on before the mirror is back, so that the registry no longer confirms the runtime's image.
+    /// The tag may move on before the mirror is back, so that the registry no longer confirms the
+    /// runtime's image.
     fn pull_past_stopped_mirror(&mut self) {
         let Some(tag) = self.held_tag() else { return };
         let node = self.any_node();
@@ -513,7 +523,8 @@ impl AgingDrawing {
         }
     }
 
-    /// The registries fail for one member, for all mirrors, or for the seeds too. A tag may change meanwhile.
+    /// The registries fail for one member, for all mirrors, or for the seeds too. A tag may change
+    /// meanwhile.
     fn lose_routes(&mut self) {
         let Some(tag) = self.held_tag() else { return };
         let node = self.any_node();
@@ -648,7 +659,8 @@ impl AgingDrawing {
         }
     }
 
-    /// Its base is one of its own, or that of public images. Before the install, a node proves only those of its own images.
+    /// Its base is one of its own, or that of public images. Before the install, a node proves only
+    /// those of its own images.
     fn push_private(&mut self, access: Access) -> DrawnImage {
         let has_own_base = self.model.nodes.is_empty() || self.random.percent(50);
         let base = has_own_base.then(|| self.number());
@@ -702,7 +714,8 @@ impl AgingDrawing {
         self.pull_on_some_nodes(old.by_tag());
     }
 
-    /// A runtime does not request the base layer again, so the second registry never sends it for a pull.
+    /// A runtime does not request the base layer again, so the second registry never sends it for a
+    /// pull.
     fn share_base_across_registries(&mut self) {
         let (base, mut registries) = (self.number(), [HUB, COMPANY]);
         self.random.shuffle(&mut registries);

@@ -1,4 +1,5 @@
-//! How a member proves who it is. No manager runs, so a member that has joined one finds it missing.
+//! How a member proves who it is. No manager runs, so a member that has joined one finds it
+//! missing.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -36,7 +37,8 @@ impl FixedCertificate<'_> {
         ))
     }
 
-    /// Writes what a manager leaves in a member's data directory, and returns the settings of such a member.
+    /// Writes what a manager leaves in a member's data directory, and returns the settings of such
+    /// a member.
     pub(super) fn of_missing_manager(&self, scheduler: SocketAddr) -> Result<String> {
         self.write()?;
         let scheduler = json!({

@@ -1,4 +1,5 @@
-//! Limits what a round of renewals costs the registries. The limits depend on the names, and not on the number of nodes.
+//! Limits what a round of renewals costs the registries. The limits depend on the names, and not on
+//! the number of nodes.
 
 use std::collections::BTreeSet;
 
@@ -27,14 +28,15 @@ pub(super) fn check_requests(model: &ClusterModel, registries: &Registries) -> V
         let mut requests = registries.requests_about(repository);
         requests.retain(|it| it.is_manifest() || repository.access != Access::Public);
         let limit = match repository.access {
-            // A refusal is repeated before it counts, and checked with a `GET`, by the seeds and then by two mirrors.
-            // The liar adds the digest of its foreign image.
+            // A refusal is repeated before it counts, and checked with a `GET`, by the seeds and
+            // then by two mirrors. The liar adds the digest of its foreign image.
             Access::Public if has_withdrawal => {
                 5 * HEADS_PER_NAME * (names.len() + usize::from(is_lied_about))
             }
             Access::Public => HEADS_PER_NAME * names.len(),
-            // A repository from before the install may have turned public. Two mirrors ask too if the seeds are refused, and an owner
-            // that reaches no scheduler repeats its request, since the name may be held.
+            // A repository from before the install may have turned public. Two mirrors ask too if
+            // the seeds are refused, and an owner that reaches no scheduler repeats its request,
+            // since the name may be held.
             Access::Listed | Access::Unlisted => 4 * HEADS_PER_NAME,
         };
         let limit = limit + registries.probes(repository.registry);

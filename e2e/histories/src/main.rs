@@ -1,11 +1,12 @@
 //! Random histories of a whole cluster, in one process and on a simulated clock.
 //!
-//! A seed draws a [`history`]: nodes pull, come and go for some days, and then the registries fail. [`replay`] carries it out
-//! on the real code of mirrors, seeds, schedulers and gossip, in a [`simulation`]. The [`model`] states what clients must get
-//! and must not get. The forecast of `darner images --outage` must agree with both.
+//! A seed draws a [`history`]: nodes pull, come and go for some days, and then the registries fail.
+//! [`replay`] carries it out on the real code of mirrors, seeds, schedulers and gossip, in a
+//! [`simulation`]. The [`model`] states what clients must get and must not get. The forecast of
+//! `darner images --outage` must agree with both.
 //!
-//! Each pull follows containerd's steps ([`client`]). The requests of an idle cluster have a limit that does not depend on the
-//! number of nodes ([`idle`]).
+//! Each pull follows containerd's steps ([`client`]). The requests of an idle cluster have a limit
+//! that does not depend on the number of nodes ([`idle`]).
 //!
 //! | variable | effect |
 //! |---|---|

@@ -1,25 +1,28 @@
 //! Follows a history, and says what the cluster owes its clients. Pure.
 //!
-//! > While the registry works, a pull gets what a direct pull would get. Once it has stayed down, containerd gets the newest image
-//! > that the cluster has pulled under that name.
+//! > While the registry works, a pull gets what a direct pull would get. Once it has stayed down,
+//! > containerd gets the newest image that the cluster has pulled under that name.
 //!
-//! The model knows only what clients and operators can see. The promise has two exceptions, which are the first two of these limits.
-//! Each limit is applied in one place, which cites its number:
+//! The model knows only what clients and operators can see. The promise has two exceptions, which
+//! are the first two of these limits. Each limit is applied in one place, which cites its number:
 //!
 //! 1. A registry that is slower than 25 seconds counts as down.
 //! 2. Where no mirror reaches a registry, the runtime's refusal there looks like an outage.
-//! 3. A private image needs `open_in_outage` on the node that pulls it and on one that holds it, and both must find the registry down.
-//!    Otherwise a credential keeps only the digests that the registry has resolved for it in the last hour.
+//! 3. A private image needs `open_in_outage` on the node that pulls it and on one that holds it,
+//!    and both must find the registry down. Otherwise a credential keeps only the digests that the
+//!    registry has resolved for it in the last hour.
 //! 4. A public tag that only one other mirror knows fails.
 //! 5. A tag never steps back, so a pull fails if no node can deliver the last image.
-//! 6. One node can withhold a tag: one that lies, or one that is cut off and takes a listed tag for moved. A liar can also withhold a
-//!    digest, once no seed has been able to ask the registry. If no member has a route, the runtime pulls a withheld tag directly,
-//!    and the cluster may miss that the tag has moved.
+//! 6. One node can withhold a tag: one that lies, or one that is cut off and takes a listed tag for
+//!    moved. A liar can also withhold a digest, once no seed has been able to ask the registry. If
+//!    no member has a route, the runtime pulls a withheld tag directly, and the cluster may miss
+//!    that the tag has moved.
 //! 7. A failure that looks like a deliberate refusal is covered for a day.
-//! 8. Docker gets a held tag only with `--held-tags`, and does not come back for one from a registry that hangs. For a registry
-//!    without its own directory, containerd needs a second attempt.
-//! 9. An image that containerd has pulled past a stopped mirror blocks older ones, and is served once the registry has confirmed it.
-//!    The cluster knows nothing of Docker's.
+//! 8. Docker gets a held tag only with `--held-tags`, and does not come back for one from a
+//!    registry that hangs. For a registry without its own directory, containerd needs a second
+//!    attempt.
+//! 9. An image that containerd has pulled past a stopped mirror blocks older ones, and is served
+//!    once the registry has confirmed it. The cluster knows nothing of Docker's.
 //!
 //! A pull or a withdrawal counts while a reachable member knows of it.
 
@@ -73,7 +76,8 @@ pub(super) struct ClusterModel {
     opening: Opening,
     /// The registry about which a mirror lies.
     pub(super) lied_about: Option<&'static str>,
-    /// Since the first lie, there has been a time at which all seeds were disturbed, or the registry refused the seeds' addresses.
+    /// Since the first lie, there has been a time at which all seeds were disturbed, or the
+    /// registry refused the seeds' addresses.
     has_lie_met_no_seed: bool,
     pub(super) outage: Option<Outage>,
     /// The sum of all [`AgingEvent::TimePasses`].
@@ -90,7 +94,8 @@ pub(super) struct ClusterModel {
     pub(super) held: BTreeSet<(Member, DrawnImage)>,
     /// The private images that a node with `open_in_outage` has pulled.
     listed: BTreeSet<DrawnImage>,
-    /// The listed tags that clients have tried on a node which could not ask the cluster whether they have moved.
+    /// The listed tags that clients have tried on a node which could not ask the cluster whether
+    /// they have moved.
     doubted: BTreeSet<DrawnName>,
     /// When the registry last resolved an image for [`Login::Member`] on a node.
     granted: BTreeMap<(DrawnNode, DrawnImage), Duration>,
@@ -183,7 +188,8 @@ impl ClusterModel {
         promise
     }
 
-    /// The same if the registry fails now, and is back within 15 seconds. A direct pull would fail, and its repetition would not.
+    /// The same if the registry fails now, and is back within 15 seconds. A direct pull would fail,
+    /// and its repetition would not.
     pub(super) fn promise_in_brief_failure(&self, pull: DrawnPull) -> Promise {
         Promise {
             allowed: Vec::from_iter(self.direct(pull)),
@@ -239,7 +245,8 @@ impl ClusterModel {
         images
     }
 
-    /// The last image under the name, and earlier ones only if no reachable member need know of a later one.
+    /// The last image under the name, and earlier ones only if no reachable member need know of a
+    /// later one.
     pub(super) fn last_pulled(&self, pull: DrawnPull) -> Vec<DrawnImage> {
         let mut images = Vec::new();
         for pulled in self.pulled.get(&pull.name).into_iter().flatten().rev() {
@@ -484,7 +491,8 @@ impl ClusterModel {
         }
     }
 
-    /// The seeds, or else a second node, learn a holder's public name while the registry can confirm it.
+    /// The seeds, or else a second node, learn a holder's public name while the registry can
+    /// confirm it.
     fn spread_pulls(&mut self) {
         if !self.is_calm() {
             return;
@@ -572,7 +580,8 @@ impl ClusterModel {
             || withdrawals.any(|it| it.0 == Withdrawal::MakePrivate(repository))
     }
 
-    /// Whether the repository has always been private, and the node's clients without access may get none of it now.
+    /// Whether the repository has always been private, and the node's clients without access may
+    /// get none of it now.
     pub(super) fn is_closed(&self, node: DrawnNode, repository: DrawnRepository) -> bool {
         let mut names = self
             .pulled
@@ -587,12 +596,14 @@ impl ClusterModel {
             })
     }
 
-    /// A registry goes on serving the layers of a deleted image, so they open with their listed repository.
+    /// A registry goes on serving the layers of a deleted image, so they open with their listed
+    /// repository.
     pub(super) fn may_open_layers(&self, image: DrawnImage) -> bool {
         image.repository().access == Access::Listed && self.is_withdrawn(image.by_digest(), image)
     }
 
-    /// Whether the node lists the image's repository, and no reachable node that does so holds the image.
+    /// Whether the node lists the image's repository, and no reachable node that does so holds the
+    /// image.
     pub(super) fn is_outside_listed_images(&self, node: DrawnNode, image: DrawnImage) -> bool {
         let lists = |member| self.lists(member, image.repository());
         let holds = |it| lists(it) && self.is_reachable(it) && self.held.contains(&(it, image));

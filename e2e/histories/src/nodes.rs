@@ -1,5 +1,6 @@
-//! The members of a simulated cluster, each started as `darner` starts it. They have default settings, and share a cluster key
-//! unless an event has given them another [identity](crate::identity).
+//! The members of a simulated cluster, each started as `darner` starts it. They have default
+//! settings, and share a cluster key unless an event has given them another
+//! [identity](crate::identity).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

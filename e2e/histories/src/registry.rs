@@ -1,7 +1,8 @@
 //! Mock registries that demand tokens, as Docker Hub does, and have every kind of outage.
 //!
-//! While they work, they also give clients the responses of an outage, for the [`PROVOKING`] repositories and a malformed token.
-//! They know a mirror by the name of its process, so that they can fail for it while they work for its runtime.
+//! While they work, they also give clients the responses of an outage, for the [`PROVOKING`]
+//! repositories and a malformed token. They know a mirror by the name of its process, so that they
+//! can fail for it while they work for its runtime.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -109,7 +110,8 @@ impl Registries {
         state.private.insert(repository.name());
     }
 
-    /// The requests since [`Registries::forget_requests`], without those that only fetch a challenge.
+    /// The requests since [`Registries::forget_requests`], without those that only fetch a
+    /// challenge.
     pub(super) fn requests_about(&self, repository: DrawnRepository) -> Vec<MockRequest> {
         let (states, name) = (self.states.lock(), repository.name());
         let requests = states[position_of(repository)]

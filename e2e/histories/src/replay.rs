@@ -30,7 +30,8 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(6);
 const ANNOUNCED_WITHIN: Duration = Duration::from_millis(500);
 /// The same beside a disturbed member, for which the proof of a shared base layer may wait.
 const ANNOUNCED_BESIDE_DISTURBANCE: Duration = Duration::from_secs(10);
-/// Nodes order two pulls only as exactly as a member responds on time. So a tag moves no sooner than this after a pull.
+/// Nodes order two pulls only as exactly as a member responds on time. So a tag moves no sooner
+/// than this after a pull.
 const BETWEEN_RELEASES: Duration = Duration::from_secs(3);
 /// The nodes have done by then what a jump of the clocks has made due.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(4);
@@ -351,7 +352,8 @@ impl HistoryReplay {
     /// Moves the clocks, and returns the renewals that have cost too much.
     fn pass(&mut self, time: Duration) -> Vec<Violation> {
         self.settle();
-        // A request that is still running at the jump would time out, which causes a probe. So the registries must be idle first.
+        // A request that is still running at the jump would time out, which causes a probe. So the
+        // registries must be idle first.
         self.registries.forget_requests();
         for _ in 0..10 {
             self.nodes.simulation.pass(Duration::from_millis(100));

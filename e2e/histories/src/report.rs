@@ -51,7 +51,8 @@ pub(super) fn run(history: &History) -> Result<()> {
     Ok(())
 }
 
-/// Leaves out the events of other repositories than that of the first violation, unless they share its base layer.
+/// Leaves out the events of other repositories than that of the first violation, unless they share
+/// its base layer.
 fn story(done: &[(Duration, &AgingEvent)], violations: &[Violation]) -> Result<String> {
     let mut related = Vec::from_iter(violations[0].subject.map(|it| it.0));
     let base = violations[0].subject.and_then(|it| it.1);

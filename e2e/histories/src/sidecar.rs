@@ -1,4 +1,5 @@
-//! A stand-in for the chart's sidecar, which gives a registry its own directory while the node's mirror names it as failing.
+//! A stand-in for the chart's sidecar, which gives a registry its own directory while the node's
+//! mirror names it as failing.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,10 +1,12 @@
 //! Runs several processes on one thread and one simulated clock.
 //!
-//! Each process has a tokio runtime with a paused clock, so that it can be frozen or ended alone. In a *step*, the processes
-//! take turns to run up to the new time. A runtime has no I/O driver, so a node that opens a real socket panics.
+//! Each process has a tokio runtime with a paused clock, so that it can be frozen or ended alone.
+//! In a *step*, the processes take turns to run up to the new time. A runtime has no I/O driver, so
+//! a node that opens a real socket panics.
 //!
-//! What a process writes arrives in the next step, which then takes a millisecond. Tokio does not tell when its next timer is
-//! due. So an idle process gets a turn every [`IDLE_STEP`], and what its timers send is late by at most that much.
+//! What a process writes arrives in the next step, which then takes a millisecond. Tokio does not
+//! tell when its next timer is due. So an idle process gets a turn every [`IDLE_STEP`], and what
+//! its timers send is late by at most that much.
 
 mod host;
 mod network;
@@ -147,7 +149,8 @@ impl Simulation {
         self.step(false, ready(()));
     }
 
-    /// Moves all clocks on at once, as if the whole cluster had been suspended. Each timer that is due then fires once.
+    /// Moves all clocks on at once, as if the whole cluster had been suspended. Each timer that is
+    /// due then fires once.
     pub(crate) fn jump(&mut self, time: Duration) {
         // A request on its way would time out.
         while self.is_in_transit() {
@@ -250,7 +253,8 @@ impl Process {
         output
     }
 
-    /// Runs the process's tasks, and `work` beside them, until its clock shows `now`. The packets arrive just before that.
+    /// Runs the process's tasks, and `work` beside them, until its clock shows `now`. The packets
+    /// arrive just before that.
     fn take_turn(&mut self, now: Duration, packets: Vec<Packet>, work: impl Future<Output = ()>) {
         let end = self.host.started_at + (now - self.host.started_after);
         let (arrival, has_stalled) = (end - TRANSIT_STEP, std::mem::take(&mut self.has_stalled));
@@ -286,7 +290,8 @@ fn system_time(after: Duration) -> SystemTime {
     SystemTime::UNIX_EPOCH + START + after
 }
 
-/// The time since the start of the simulation, by the clock of the process that this thread belongs to.
+/// The time since the start of the simulation, by the clock of the process that this thread belongs
+/// to.
 pub(crate) fn elapsed() -> Duration {
     darner_service::clock::unix_time().saturating_sub(START)
 }

@@ -1,8 +1,10 @@
 //! The mock registry of all tests, and the scripted HTTP server that it is built on.
 //!
-//! - [`MockServer`] answers each request with what a function returns, and records the requests. Tests use it for
-//!   responses that no working server sends, and for token services, storage hosts and web servers.
-//! - [`MockRegistry`] is such a server with the read side of the distribution API, private repositories and faults.
+//! - [`MockServer`] answers each request with what a function returns, and records the requests.
+//!   Tests use it for responses that no working server sends, and for token services, storage hosts
+//!   and web servers.
+//! - [`MockRegistry`] is such a server with the read side of the distribution API, private
+//!   repositories and faults.
 
 mod fault;
 mod link;

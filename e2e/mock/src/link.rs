@@ -49,7 +49,8 @@ impl MockLink {
             let (length, due) = link.reserve(rest.len() as u64);
             match due {
                 Some(due) => sleep_until(due).await,
-                // The server writes each chunk before it takes the next, so that it counts few bytes that it never sends.
+                // The server writes each chunk before it takes the next, so that it counts few
+                // bytes that it never sends.
                 None => tokio::task::yield_now().await,
             }
             sent.fetch_add(length, Ordering::Relaxed);

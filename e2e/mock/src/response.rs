@@ -21,7 +21,8 @@ pub struct MockResponse {
     /// The time without data in the middle of the body.
     pub pause: Duration,
     pub end: BodyEnd,
-    /// The link that carries the body, and the counter of its sent bytes. Without it the body is sent at once.
+    /// The link that carries the body, and the counter of its sent bytes. Without it the body is
+    /// sent at once.
     pub link: Option<(MockLink, Arc<AtomicU64>)>,
     /// Closes the connection instead of responding.
     pub disconnects: bool,

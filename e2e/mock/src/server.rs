@@ -29,7 +29,8 @@ use crate::{MockRequest, MockResponse};
 type Script = dyn Fn(MockRequest) -> BoxFuture<'static, MockResponse> + Send + Sync;
 type MockBody = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
-/// A running server. Clones share it. It ends with the test's runtime, so a helper need not keep it alive.
+/// A running server. Clones share it. It ends with the test's runtime, so a helper need not keep it
+/// alive.
 #[derive(Debug, Clone)]
 pub struct MockServer {
     address: SocketAddr,

@@ -2,7 +2,8 @@
 
 use std::io::Write as _;
 
-/// Reports that the current test, or a part of it, is skipped. `./test` counts these lines, and fails for them in CI.
+/// Reports that the current test, or a part of it, is skipped. `./test` counts these lines, and
+/// fails for them in CI.
 pub fn report_skipped(needs: &str) {
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("unnamed");

@@ -19,8 +19,9 @@ pub(crate) fn inputs(name: &str) -> Vec<Vec<u8>> {
     paths.iter().map(read).collect()
 }
 
-/// If `DARNER_FUZZ_CORPUS` is `name`, runs the test under libFuzzer with the arguments in `DARNER_FUZZ`, one per line,
-/// and ends the process. New inputs go to the directory named there, which is first seeded with the valid inputs.
+/// If `DARNER_FUZZ_CORPUS` is `name`, runs the test under libFuzzer with the arguments in
+/// `DARNER_FUZZ`, one per line, and ends the process. New inputs go to the directory named there,
+/// which is first seeded with the valid inputs.
 #[cfg(fuzzing)]
 #[allow(
     clippy::disallowed_methods,

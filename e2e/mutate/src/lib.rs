@@ -1,11 +1,12 @@
 //! Test inputs for parsers: a few valid ones, mutated in ways that break parsers.
 //!
-//! Every run is the same: the valid inputs, the corpus that fuzzing has saved, then twenty thousand random mutations,
-//! in a second or two. With `DARNER_FUZZ_SECONDS` the mutations go on for that long. A test gives one input of every
-//! form that its parser knows.
+//! Every run is the same: the valid inputs, the corpus that fuzzing has saved, then twenty thousand
+//! random mutations, in a second or two. With `DARNER_FUZZ_SECONDS` the mutations go on for that
+//! long. A test gives one input of every form that its parser knows.
 //!
-//! Each test names its corpus, a directory in `e2e/fuzz/corpus`, so the test can be renamed or moved. `e2e/fuzz/run` finds the
-//! tests by these names in the sources, and runs them under libFuzzer.
+//! Each test names its corpus, a directory in `e2e/fuzz/corpus`, so the test can be renamed or
+//! moved. `e2e/fuzz/run` finds the tests by these names in the sources, and runs them under
+//! libFuzzer.
 
 #![expect(clippy::disallowed_methods, reason = "a fuzzing run ends in real time")]
 #![allow(unexpected_cfgs, reason = "only e2e/fuzz/run sets `fuzzing`")]
@@ -51,8 +52,9 @@ const FRAGMENTS: [&[u8]; 24] = [
     b"\x80\x80\x80\x80\x80\x80\x80\x80\x80\x01",
 ];
 
-/// Gives `parse` every input of `good` and of the corpus `name`, and then mutated ones. A panic of `parse` names its
-/// input. `name` must be a string literal that no other test uses; its directory need not exist yet.
+/// Gives `parse` every input of `good` and of the corpus `name`, and then mutated ones. A panic of
+/// `parse` names its input. `name` must be a string literal that no other test uses; its directory
+/// need not exist yet.
 ///
 /// # Panics
 /// When `parse` does.

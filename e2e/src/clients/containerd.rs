@@ -32,7 +32,8 @@ pub struct Containerd {
     _sockets: Arc<TempDir>,
 }
 
-/// Whether a plain `./test` can start containerd here. If not, the test is reported as skipped, and returns early.
+/// Whether a plain `./test` can start containerd here. If not, the test is reported as skipped, and
+/// returns early.
 pub fn is_available() -> bool {
     let is_available =
         rustix::process::geteuid().is_root() && machine::tool("containerd").is_some();

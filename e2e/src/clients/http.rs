@@ -1,7 +1,8 @@
 //! A client that pulls like a runtime, and sends raw HTTP for tests of the protocol.
 //!
-//! The library `oci-client` fetches manifests and blobs. It follows only a challenge of `/v2/`, while a mirror passes on
-//! the registry's challenge for a manifest. So the first `HEAD` is raw, and the library is handed the credentials.
+//! The library `oci-client` fetches manifests and blobs. It follows only a challenge of `/v2/`,
+//! while a mirror passes on the registry's challenge for a manifest. So the first `HEAD` is raw,
+//! and the library is handed the credentials.
 
 use std::time::Duration;
 
@@ -144,7 +145,8 @@ impl TestClient {
         client.pull_by_digest(image).await
     }
 
-    /// Sends `HEAD` for a manifest as a runtime does. Also returns the client with the token that it then has.
+    /// Sends `HEAD` for a manifest as a runtime does. Also returns the client with the token that
+    /// it then has.
     pub async fn resolve(&self, repository: &str, reference: &str) -> Result<(Self, HttpAnswer)> {
         let path = format!("{repository}/manifests/{reference}");
         let head = self.head(&path).await?;
@@ -156,7 +158,8 @@ impl TestClient {
         Ok((client, head))
     }
 
-    /// Follows the challenge in `response` as a runtime without an account does. `None` if there is none, or no token.
+    /// Follows the challenge in `response` as a runtime without an account does. `None` if there is
+    /// none, or no token.
     async fn anonymous_token(&self, response: &HttpAnswer, repository: &str) -> Option<String> {
         let challenge = response
             .headers
@@ -189,8 +192,8 @@ impl TestClient {
         )
     }
 
-    /// What a mirror sees when containerd pulls `team/app:v1` from the registry itself: the request for the tag, and then
-    /// the one for the manifest that containerd has resolved there.
+    /// What a mirror sees when containerd pulls `team/app:v1` from the registry itself: the request
+    /// for the tag, and then the one for the manifest that containerd has resolved there.
     pub async fn pull_past(&self) -> Result<()> {
         self.head("team/app/manifests/v1").await?;
         let manifest = format!("team/app/manifests/sha256:{:064}", 1);
@@ -288,7 +291,8 @@ async fn pull_blob(client: &Client, name: &Reference, blob: &TestBlob) -> Result
             }
             Err(error) => bail!("{digest} was cut after {pulled:?}: {error:?}"),
         }
-        // On a busy machine the next chunk is always ready, and the rest of the test shares this task.
+        // On a busy machine the next chunk is always ready, and the rest of the test shares this
+        // task.
         tokio::task::yield_now().await;
     }
     ensure!(

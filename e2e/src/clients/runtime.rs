@@ -74,7 +74,8 @@ impl PullUser {
 #[derive(Debug, Clone)]
 pub struct ImagePull<'a> {
     pub image: &'a TestImage,
-    /// The registry. For a Docker daemon, a `host:port` is used as such, and any other name means Docker Hub.
+    /// The registry. For a Docker daemon, a `host:port` is used as such, and any other name means
+    /// Docker Hub.
     pub registry: &'a str,
     /// By digest rather than by tag.
     pub by_digest: bool,

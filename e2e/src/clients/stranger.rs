@@ -62,7 +62,8 @@ impl<'a> Stranger<'a> {
         })
     }
 
-    /// Whether the registry or hub itself gives the content to a client with this token, or without one.
+    /// Whether the registry or hub itself gives the content to a client with this token, or without
+    /// one.
     pub async fn gets_directly(&self, wanted: &Wanted, token: &str) -> Result<bool> {
         let request = || self.http.get(&wanted.url);
         Ok(wanted.is_in(&body(request()).await?)
@@ -171,7 +172,8 @@ impl<'a> Stranger<'a> {
     }
 }
 
-/// What arrives of a response, whatever its status, until it ends or is cut. Silence is an error: it proves nothing.
+/// What arrives of a response, whatever its status, until it ends or is cut. Silence is an error:
+/// it proves nothing.
 async fn body(request: RequestBuilder) -> Result<Bytes> {
     let mut received = BytesMut::new();
     let read = async {

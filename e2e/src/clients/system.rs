@@ -20,7 +20,8 @@ pub enum Release {
 }
 
 impl Release {
-    /// The releases that a test is repeated with, the oldest first: this machine's, and in `./test all` the newer ones.
+    /// The releases that a test is repeated with, the oldest first: this machine's, and in
+    /// `./test all` the newer ones.
     pub fn tested() -> Vec<Self> {
         if machine::is_full_run() {
             vec![Self::Bookworm, Self::Trixie, Self::Forky]
@@ -121,7 +122,8 @@ impl System {
         }
     }
 
-    /// The newest release with Docker 29. Reports the test as skipped if e2e/install has not built that, which needs Go.
+    /// The newest release with Docker 29. Reports the test as skipped if e2e/install has not built
+    /// that, which needs Go.
     pub fn with_docker_29(hosts: &Path) -> Option<Self> {
         let dockerd = machine::target().ok()?.join("tools/docker-29/dockerd");
         if !dockerd.exists() {

@@ -49,7 +49,8 @@ impl<'a> ClusterBuilder<'a> {
         self
     }
 
-    /// Changes the settings of each seed and mirror, after the earlier changes. `change` also gets the node's name.
+    /// Changes the settings of each seed and mirror, after the earlier changes. `change` also gets
+    /// the node's name.
     pub fn settings(mut self, change: impl Fn(&str, TestSettings) -> TestSettings + 'a) -> Self {
         self.changes.push(Box::new(change));
         self
@@ -71,7 +72,8 @@ impl<'a> ClusterBuilder<'a> {
         self
     }
 
-    /// Starts a manager, a scheduler, the seeds and the mirrors, and waits until the scheduler knows all nodes.
+    /// Starts a manager, a scheduler, the seeds and the mirrors, and waits until the scheduler
+    /// knows all nodes.
     pub async fn start(mut self) -> Result<TestCluster> {
         let scene = self.scene;
         let mut settings = self
@@ -97,7 +99,8 @@ impl<'a> ClusterBuilder<'a> {
         Ok(cluster)
     }
 
-    /// Starts only mirrors, which join the first one by gossip, and waits until they know each other.
+    /// Starts only mirrors, which join the first one by gossip, and waits until they know each
+    /// other.
     pub async fn start_without_servers(self) -> Result<Vec<Darner>> {
         let join = async |name: &str, contact: Option<&Darner>| {
             let settings = members::with_key(self.scene, self.settings_of(name)?)?;

@@ -72,8 +72,8 @@ pub fn gossiping(settings: TestSettings, contact: Option<&Darner>) -> Result<Tes
         .set("gossip.join", contact))
 }
 
-/// Waits until all members know each other and have sessions with the keepers, the members that track which node holds
-/// which content.
+/// Waits until all members know each other and have sessions with the keepers, the members that
+/// track which node holds which content.
 pub async fn settled(members: &[&Darner]) -> Result<()> {
     let keepers = members.len().min(KEEPERS);
     let sessions = (keepers * members.len()) as f64;

@@ -42,7 +42,8 @@ pub fn begin_with(scene: &Scene, arguments: &[&str]) -> Result<String> {
     Ok(job["id"].as_str().context("no id")?.to_owned())
 }
 
-/// Polls a job until `condition` is true, and returns the job. Checks that its progress never decreases.
+/// Polls a job until `condition` is true, and returns the job. Checks that its progress never
+/// decreases.
 pub async fn until(
     scene: &Scene,
     id: &str,
@@ -69,7 +70,8 @@ pub fn sum(job: &Value, key: &str) -> u64 {
     items.filter_map(|item| item[key].as_u64()).sum()
 }
 
-/// What a job does on each node. Fails if there is nothing, which would pass any check of all items.
+/// What a job does on each node. Fails if there is nothing, which would pass any check of all
+/// items.
 pub fn items(job: &Value) -> Result<&Vec<Value>> {
     let items = job["items"].as_array().filter(|items| !items.is_empty());
     items.with_context(|| format!("no items in {job}"))

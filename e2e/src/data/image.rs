@@ -170,8 +170,8 @@ pub fn of_size(mib: usize) -> (RegistryContent, TestImage) {
     (content, image)
 }
 
-/// Images of one repository, each with one layer of two fifths of `mib` MiB. The second has one more file than the first. The
-/// third has nothing in common with them.
+/// Images of one repository, each with one layer of two fifths of `mib` MiB. The second has one
+/// more file than the first. The third has nothing in common with them.
 pub fn releases(mib: u64) -> Result<(RegistryContent, [TestImage; 3])> {
     let content = RegistryContent::default();
     let release = |tag, number, added| {
@@ -210,7 +210,8 @@ impl<'a> ImageMaker<'a> {
         self.tagged(tag, vec![manifest], blobs)
     }
 
-    /// Adds an index with a manifest for amd64 for each list of layers, as for several compressions of one image.
+    /// Adds an index with a manifest for amd64 for each list of layers, as for several compressions
+    /// of one image.
     pub fn push_variants(&self, tag: &str, variants: &[&[GeneratedLayer]]) -> TestImage {
         let (mut entries, mut manifests, mut blobs) = (Vec::new(), Vec::new(), Vec::new());
         for layers in variants {

@@ -1,10 +1,11 @@
 //! Company networks: what stands between a node and its registry, for containerd and for Darner.
 //!
-//! An [`Environment`] has one value on each axis. [`pairs`] chooses the environments to test, and [`site`] builds one, with
-//! the servers of [`registry`].
+//! An [`Environment`] has one value on each axis. [`pairs`] chooses the environments to test, and
+//! [`site`] builds one, with the servers of [`registry`].
 //!
-//! `./test all e2e:environments` compares containerd's pulls with and without Darner for all pairs of values.
-//! `DARNER_TEST_ROWS=3,17` repeats single rows, and `DARNER_PROGRAM` names another build.
+//! `./test all e2e:environments` compares containerd's pulls with and without Darner for all pairs
+//! of values. `DARNER_TEST_ROWS=3,17` repeats single rows, and `DARNER_PROGRAM` names another
+//! build.
 
 pub mod pairs;
 pub mod registry;
@@ -73,7 +74,8 @@ pub enum NodeFiles {
     DefaultAuthority,
     /// A `hosts.toml` for the registry.
     HostsFile,
-    /// A `hosts.toml` that sends all pulls to the company's cache, which is within every node's reach.
+    /// A `hosts.toml` that sends all pulls to the company's cache, which is within every node's
+    /// reach.
     Cache,
 }
 
@@ -145,7 +147,8 @@ impl Environment {
         on_the_way.or((!is_trusted).then_some(Obstacle::Certificate))
     }
 
-    /// Whether seeds distrust a registry that mirrors may trust by their node's files, which seeds do not read.
+    /// Whether seeds distrust a registry that mirrors may trust by their node's files, which seeds
+    /// do not read.
     pub fn has_seeds_without_authority(&self) -> bool {
         self.has_seeds && !self.authority.include(Sides::Darner)
     }

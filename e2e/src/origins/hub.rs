@@ -1,8 +1,9 @@
 //! A model hub that answers like the Hugging Face Hub, and the real client library.
 //!
 //! - An old or differently capitalised name is redirected before access is checked.
-//! - A small public file is redirected to another path. A large one is redirected to a storage at another address, with a
-//!   new signature each time and for `GET` only; lists and redirects also offer it by Xet, the hub's own protocol.
+//! - A small public file is redirected to another path. A large one is redirected to a storage at
+//!   another address, with a new signature each time and for `GET` only; lists and redirects also
+//!   offer it by Xet, the hub's own protocol.
 //! - The files of gated models can be listed without a token, but not the hashes of large ones.
 //! - A missing or private repository gets 401 without an error code, or with a token 404.
 //! - Lists have pages. The API and the files have separate quotas, and 429 comes with `RateLimit`.
@@ -199,7 +200,8 @@ impl ModelHub {
         *self.state.quota.lock() = Some((scope, requests));
     }
 
-    /// Adds a repository of a `kind` such as `models`. `Gated` or `Private` in its name makes it so.
+    /// Adds a repository of a `kind` such as `models`. `Gated` or `Private` in its name makes it
+    /// so.
     pub fn add(&self, kind: &str, name: &str, files: Vec<MockFile>) {
         self.state
             .repositories
@@ -291,7 +293,8 @@ impl ModelHub {
         self.state.seen.lock().clone()
     }
 
-    /// The bytes that `nodes` nodes read of a file of a gated model: each samples a large file, and reads all of a small one.
+    /// The bytes that `nodes` nodes read of a file of a gated model: each samples a large file, and
+    /// reads all of a small one.
     pub fn cost_of_gated(&self, path: &str, nodes: u64) -> Result<u64> {
         let size = self.content(path)?.len() as u64;
         Ok(if size > 32 << 10 {
@@ -344,7 +347,8 @@ impl ModelHub {
             .await
     }
 
-    /// Adds this hub to the settings. Branches are soon stale, so that tests meet the hub's failures.
+    /// Adds this hub to the settings. Branches are soon stale, so that tests meet the hub's
+    /// failures.
     pub fn add_as_upstream(&self, settings: TestSettings) -> TestSettings {
         let settings = settings.upstream(darner_proto::hub::REGISTRY, &self.url());
         settings.of_upstream("tag_ttl", "1s")

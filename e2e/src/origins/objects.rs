@@ -1,5 +1,5 @@
-//! A fake cloud object storage. It serves requests with signed URLs until they expire, and lists its bucket for clients
-//! with credentials.
+//! A fake cloud object storage. It serves requests with signed URLs until they expire, and lists
+//! its bucket for clients with credentials.
 //!
 //! This module has objects, versions and ranges; its submodules have the signatures, lists and
 //! errors of each cloud.
@@ -74,7 +74,8 @@ trait CloudStorage: Debug + Send + Sync {
     /// The scheme of the objects' URLs.
     fn scheme(&self) -> &'static str;
     fn root(&self) -> String;
-    /// The response of the cloud's services for credentials; `None` if the request is for the storage.
+    /// The response of the cloud's services for credentials; `None` if the request is for the
+    /// storage.
     fn issue(&self, request: &StorageRequest) -> Option<Response>;
     /// The refusal of a request for another region.
     fn misdirected(&self, _: &StorageRequest) -> Option<Response> {
@@ -220,7 +221,8 @@ impl ObjectStorage {
         }
     }
 
-    /// From now on it sends the live object for every version, as some storages with the same protocol do.
+    /// From now on it sends the live object for every version, as some storages with the same
+    /// protocol do.
     pub fn ignore_versions(&self) {
         self.shared.ignores_versions.store(true, Ordering::Relaxed);
     }

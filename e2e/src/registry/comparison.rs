@@ -1,5 +1,6 @@
-//! What is needed to compare a pull through Darner with the direct pull: a registry whose answer depends on the client,
-//! a client that behaves like a container runtime, and nodes that mirror such registries.
+//! What is needed to compare a pull through Darner with the direct pull: a registry whose answer
+//! depends on the client, a client that behaves like a container runtime, and nodes that mirror
+//! such registries.
 
 mod harbor;
 pub mod image;

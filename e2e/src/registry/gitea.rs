@@ -61,7 +61,8 @@ impl Gitea {
         })
     }
 
-    /// Creates the organization that the image's repository starts with, and pushes the image. The proxy does not count that.
+    /// Creates the organization that the image's repository starts with, and pushes the image. The
+    /// proxy does not count that.
     pub async fn push(
         &self,
         content: &RegistryContent,
@@ -103,8 +104,8 @@ fn command(binary: &Path, home: &Path, arguments: &[&str]) -> Result<Command> {
     Ok(command)
 }
 
-/// Gitea runs as the tests' user, because another one may be unable to enter the build directory. Its challenges name the token
-/// service below `ROOT_URL`.
+/// Gitea runs as the tests' user, because another one may be unable to enter the build directory.
+/// Its challenges name the token service below `ROOT_URL`.
 fn settings(address: SocketAddr, proxy: &TestUpstream, database: &Postgres) -> String {
     let (ip, port, url) = (address.ip(), address.port(), proxy.url());
     let socket = database.socket_directory().display();

@@ -1,5 +1,6 @@
 //! nginx in front of a registry, as Docker Hub with names and certificates for tests, or as a
-//! registry that stores its blobs on another host. For a strict registry see [`crate::registry::strict`].
+//! registry that stores its blobs on another host. For a strict registry see
+//! [`crate::registry::strict`].
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,8 @@
 //! balancers in front of them.
 //!
 //! [`LIST`] has all quirks. Each is a function from a request and the normal answer to the answer
-//! that is sent. A registry can turn private; [`GATES`] has the ways in which it then refuses strangers.
+//! that is sent. A registry can turn private; [`GATES`] has the ways in which it then refuses
+//! strangers.
 
 mod busy_time;
 pub mod cluster;
@@ -49,7 +50,8 @@ pub struct Quirk {
 #[derive(Debug)]
 pub struct QuirkyRegistry {
     pub quirk: Quirk,
-    /// The first has the tags [`FIRST`]; the second is to be pulled after [`QuirkyRegistry::expire_tokens`].
+    /// The first has the tags [`FIRST`]; the second is to be pulled after
+    /// [`QuirkyRegistry::expire_tokens`].
     pub images: [TestImage; 2],
     /// The registry, and the other host to which it may redirect.
     hosts: [MockServer; 2],

@@ -1,7 +1,8 @@
-//! The upstream registry of most tests: the mock registry with the scene's images, or a proxy for the real one. It counts
-//! requests and bytes, injects faults, and can be switched off.
+//! The upstream registry of most tests: the mock registry with the scene's images, or a proxy for
+//! the real one. It counts requests and bytes, injects faults, and can be switched off.
 //!
-//! It has two listeners: the registry, and the other host to which [`InjectedFault::Redirect`] redirects.
+//! It has two listeners: the registry, and the other host to which [`InjectedFault::Redirect`]
+//! redirects.
 
 mod guard;
 mod request_log;
@@ -73,8 +74,9 @@ impl UpstreamBackend {
 impl TestUpstream {
     /// Checks that upstream has sent the image once, and at most a hundredth of it again.
     ///
-    /// On a slow link a second node may try the reader's last pieces. If the link then becomes fast, upstream has sent those
-    /// pieces before the reader can close its response. So an upstream that was throttled may send a twentieth again.
+    /// On a slow link a second node may try the reader's last pieces. If the link then becomes
+    /// fast, upstream has sent those pieces before the reader can close its response. So an
+    /// upstream that was throttled may send a twentieth again.
     pub fn check_read_once(&self, image: &TestImage) -> Result<()> {
         let ratio = self.request_log().ratio(image);
         let limit = if self.state.link.was_throttled() {
@@ -100,7 +102,8 @@ impl TestUpstream {
         Self::of(scene, UpstreamBackend::Mock(content.clone()), None).await
     }
 
-    /// Starts a proxy for the real registry. That receives the credentials of requests, unless the proxy itself requires some.
+    /// Starts a proxy for the real registry. That receives the credentials of requests, unless the
+    /// proxy itself requires some.
     pub async fn in_front_of(scene: &Scene, registry: DistributionRegistry) -> Result<Self> {
         Self::of(
             scene,

@@ -1,5 +1,6 @@
-//! Decides when the next scene starts. Most scenes wait for timers, so many can run at once. But on an overloaded machine
-//! nodes miss their deadlines, and replace each other. So more than a few scenes run only while a CPU is idle.
+//! Decides when the next scene starts. Most scenes wait for timers, so many can run at once. But on
+//! an overloaded machine nodes miss their deadlines, and replace each other. So more than a few
+//! scenes run only while a CPU is idle.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

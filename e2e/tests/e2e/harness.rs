@@ -1,5 +1,5 @@
-//! Tests the harness without Darner (the registry, the proxy's faults and counters, and the clients), so that failures
-//! in other tests point to Darner.
+//! Tests the harness without Darner (the registry, the proxy's faults and counters, and the
+//! clients), so that failures in other tests point to Darner.
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::containerd::{Containerd, Platforms};
@@ -98,7 +98,8 @@ fn runtimes_pull_from_a_registry_named_as_their_mirror() {
             .ctr_pull(&multi.reference(NAME), Platforms::All)
             .await?;
         containerd.check_blobs(&multi.blobs)?;
-        // A plain registry does not accept a registry name in the path, so skopeo skips this mirror and fails.
+        // A plain registry does not accept a registry name in the path, so skopeo skips this mirror
+        // and fails.
         let address = upstream.url().replace("http://", "");
         let skopeo = Skopeo::new(scene, "skopeo", NAME, &address)?;
         ensure!(skopeo.copy(multi, &multi.reference(NAME)).await.is_err());

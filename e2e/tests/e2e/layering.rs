@@ -1,5 +1,5 @@
-//! The layout rules that the compiler does not hold: which dependencies a manifest may name, which modules may use an outside
-//! library, and what a pure module may use.
+//! The layout rules that the compiler does not hold: which dependencies a manifest may name, which
+//! modules may use an outside library, and what a pure module may use.
 
 use std::fmt::Debug;
 use std::fs;
@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::machine;
 
-/// The front ends for clients that have no service of their own, and the crates that they must reach through `mirror/decide/content`.
+/// The front ends for clients that have no service of their own, and the crates that they must
+/// reach through `mirror/decide/content`.
 const FRONT_ENDS: [&str; 3] = [
     "mirror/accept/middleware",
     "mirror/accept/registry-api",
@@ -229,7 +230,8 @@ fn product_crates() -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// The folders of the crates in this workspace that a member's manifest names, except for its tests.
+/// The folders of the crates in this workspace that a member's manifest names, except for its
+/// tests.
 fn dependencies(member: &str) -> Result<Vec<String>> {
     let root = root_manifest()?;
     let own: toml::Table = read(&machine::workspace().join(member).join("Cargo.toml"))?.parse()?;

@@ -1,7 +1,7 @@
 //! The result of a check of health, on a host or in the manager.
 //!
-//! `darner doctor` prints findings, and the manager exports its own for alerts. `darner status` and the console get them
-//! in the API's form, [`HealthProblem`].
+//! `darner doctor` prints findings, and the manager exports its own for alerts. `darner status` and
+//! the console get them in the API's form, [`HealthProblem`].
 
 use std::fmt;
 
@@ -25,7 +25,8 @@ pub enum Level {
 pub struct Finding {
     /// The check's name; stable across versions, since scripts and alerts select by it.
     pub check: &'static str,
-    /// The item checked, if the check covers several. The manager lists validated names, separated by spaces.
+    /// The item checked, if the check covers several. The manager lists validated names, separated
+    /// by spaces.
     pub subject: String,
     pub level: Level,
     pub found: String,

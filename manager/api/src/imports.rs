@@ -1,4 +1,5 @@
-//! The queries about imported images. Mirrors use the same bodies, so those are in [`darner_proto_reports::imports`].
+//! The queries about imported images. Mirrors use the same bodies, so those are in
+//! [`darner_proto_reports::imports`].
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,9 @@
-//! The requests and responses that the manager and the commands share, with the methods that need nothing but these
-//! types. Pure.
+//! The requests and responses that the manager and the commands share, with the methods that need
+//! nothing but these types. Pure.
 //!
-//! The commands write requests, and the manager parses them strictly. The manager writes responses, and the commands
-//! [fit them to the types](schema), because that manager may be of an earlier or a later version.
+//! The commands write requests, and the manager parses them strictly. The manager writes responses,
+//! and the commands [fit them to the types](schema), because that manager may be of an earlier or a
+//! later version.
 //!
 //! The doc comments of the types are the descriptions in `docs/reference/openapi.json`.
 

@@ -1,4 +1,5 @@
-//! Which images would still pull on a new node, without credentials, if their registries responded with 503 now.
+//! Which images would still pull on a new node, without credentials, if their registries responded
+//! with 503 now.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,8 @@
-//! Fits the response of a manager of any version to this version's OpenAPI document, so that it deserializes. Pure.
+//! Fits the response of a manager of any version to this version's OpenAPI document, so that it
+//! deserializes. Pure.
 //!
-//! Attributes of serde cannot do that: the manager reads requests and stored jobs into the same types, and must refuse
-//! what it does not know.
+//! Attributes of serde cannot do that: the manager reads requests and stored jobs into the same
+//! types, and must refuse what it does not know.
 //!
 //! | in the response | becomes |
 //! |---|---|
@@ -82,7 +83,8 @@ fn fit_object(object: &Value, schema: &Value) -> Value {
         .collect()
 }
 
-/// Whether the enum of `schema` has the value. For the variant of a tagged enum, whether the value has its tag.
+/// Whether the enum of `schema` has the value. For the variant of a tagged enum, whether the value
+/// has its tag.
 fn is_known(value: &Value, schema: &Value) -> bool {
     let allows = |schema: &Value, value| {
         schema["enum"]

@@ -1,6 +1,7 @@
 //! The audit log.
 //!
-//! The line of a change has the object's new state. The page compares that with the object's previous line.
+//! The line of a change has the object's new state. The page compares that with the object's
+//! previous line.
 
 use axum::extract::State;
 use darner_api::pulls::query::parse_time;

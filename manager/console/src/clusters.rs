@@ -1,7 +1,8 @@
 //! Clusters and their rules. Every form changes one part of a cluster.
 //!
-//! Another administrator may change the cluster while a form is open. So only the fields that the user has changed are
-//! applied to the present settings, and the lines of the blocks are merged one by one.
+//! Another administrator may change the cluster while a form is open. So only the fields that the
+//! user has changed are applied to the present settings, and the lines of the blocks are merged one
+//! by one.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;

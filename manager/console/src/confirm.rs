@@ -1,5 +1,5 @@
-//! Changes that cannot be undone. They happen only after the user has confirmed them on a page of its own,
-//! which works without scripts.
+//! Changes that cannot be undone. They happen only after the user has confirmed them on a page of
+//! its own, which works without scripts.
 
 use axum::extract::Request;
 use axum::response::Response;

@@ -1,4 +1,5 @@
-//! The search field in the header: finds names, digests and ids in the forms in which pages print them.
+//! The search field in the header: finds names, digests and ids in the forms in which pages print
+//! them.
 
 use std::cmp::Reverse;
 
@@ -160,7 +161,8 @@ async fn named_rows(
     Ok(rows)
 }
 
-/// The latest pulls with `wanted` in their name, on the node of that name, or with an id that begins so.
+/// The latest pulls with `wanted` in their name, on the node of that name, or with an id that
+/// begins so.
 async fn matching_pulls(
     api: &Api,
     visit: &PageVisit,

@@ -1,7 +1,8 @@
 //! Forms, described as data: a form that was rejected comes back with what was typed in it.
 //!
-//! Another administrator may change an object while a form for it is open. So such a form also sends the values with which it
-//! was filled in, and only the fields that its user has changed are [applied](ConsoleForm::apply).
+//! Another administrator may change an object while a form for it is open. So such a form also
+//! sends the values with which it was filled in, and only the fields that its user has changed are
+//! [applied](ConsoleForm::apply).
 
 use maud::{Markup, html};
 
@@ -217,7 +218,8 @@ impl FormField {
         is_sent && !submitted.get(self.name).lines().eq(before.lines())
     }
 
-    /// A password is never sent back. If the field stayed optional, the next try would keep the old one without a notice.
+    /// A password is never sent back. If the field stayed optional, the next try would keep the old
+    /// one without a notice.
     fn show(&self, submitted: &SubmittedForm) -> Markup {
         if self.is_password() && !self.required && !submitted.raw(self.name).is_empty() {
             let again = self.clone().required();

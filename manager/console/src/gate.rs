@@ -1,7 +1,8 @@
 //! The middleware before every page: applies the API's authorisation to browsers.
 //!
-//! Visitors without a session are redirected to the login. Changes come from forms, which have the session's CSRF token
-//! in the field `csrf`; it is checked here, before any handler runs. A handler's [`Problem`] becomes a page here.
+//! Visitors without a session are redirected to the login. Changes come from forms, which have the
+//! session's CSRF token in the field `csrf`; it is checked here, before any handler runs. A
+//! handler's [`Problem`] becomes a page here.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +87,8 @@ impl SubmittedForm {
         }
     }
 
-    /// Parses a field that is empty or has a unit, with a parser of [`darner_service_settings::values`].
+    /// Parses a field that is empty or has a unit, with a parser of
+    /// [`darner_service_settings::values`].
     pub(super) fn typed<T>(
         &self,
         name: &str,

@@ -24,7 +24,8 @@ pub(super) const ROWS: usize = 100;
 /// [The gate](super::gate) shows the problem as a page.
 pub(super) type PageResult = Result<Response, Problem>;
 
-/// Renders a page, with or without the filters of its list. Boxed, so that serving it is compiled once for all pages.
+/// Renders a page, with or without the filters of its list. Boxed, so that serving it is compiled
+/// once for all pages.
 type RenderPage = Box<dyn FnMut(Api, PageVisit, bool) -> RenderedPage + Send>;
 type RenderedPage = BoxFuture<'static, Result<ConsolePage, Problem>>;
 
@@ -144,7 +145,8 @@ impl PageVisit {
         self.list(api, listing, true, render)
     }
 
-    /// Serves a list, which only `is_live` offers as an event stream. A wrong filter comes back in its form.
+    /// Serves a list, which only `is_live` offers as an event stream. A wrong filter comes back in
+    /// its form.
     pub(super) fn list<Q, F>(
         self,
         api: &Api,

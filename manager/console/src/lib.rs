@@ -1,9 +1,9 @@
 //! The web console: shows the API's data as HTML pages that work without scripts.
 //!
-//! Pages call the same [`operations`] as the API's routes, so they can do only what programs can, with the same
-//! roles. The browser loads everything from this manager. A live page is served in two forms at one address: as a
-//! document, and as an event stream of its main part for `Accept: text/event-stream`; the only script puts the
-//! latter in place.
+//! Pages call the same [`operations`] as the API's routes, so they can do only what programs can,
+//! with the same roles. The browser loads everything from this manager. A live page is served in
+//! two forms at one address: as a document, and as an event stream of its main part for
+//! `Accept: text/event-stream`; the only script puts the latter in place.
 //!
 //! Sessions are the API's, with its `__Host-` cookie. Browsers accept such a cookie only over TLS
 //! or from the host itself. Over plain HTTP the console therefore works only on `127.0.0.1` and
@@ -69,8 +69,8 @@ struct ConsoleRoute {
     handler: MethodRouter<Api>,
 }
 
-/// `method "path", handler => operation, in "place in the menu"`. A page needs the role of the operation that it shows or
-/// prepares. Without an operation it is public.
+/// `method "path", handler => operation, in "place in the menu"`. A page needs the role of the
+/// operation that it shows or prepares. Without an operation it is public.
 macro_rules! page {
     ($method:ident $path:literal, $handler:path) => {
         page!($method $path, $handler, PageAccess::Public)

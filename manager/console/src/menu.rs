@@ -1,4 +1,5 @@
-//! The navigation: the menu has an entry for each kind of work, and pages about the same work are its tabs.
+//! The navigation: the menu has an entry for each kind of work, and pages about the same work are
+//! its tabs.
 
 use maud::{Markup, Render, html};
 

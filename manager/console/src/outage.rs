@@ -23,11 +23,12 @@ pub(super) struct OutageSearch {
     name: Option<String>,
 }
 
-/// A page is updated twice a second, and a forecast visits every image on every node. So a visit computes it once, when the
-/// nodes have reported.
+/// A page is updated twice a second, and a forecast visits every image on every node. So a visit
+/// computes it once, when the nodes have reported.
 #[derive(Debug, Clone)]
 struct ForecastOfVisit {
-    /// In a large cluster some node is always new, so nodes that arrive during the visit do not prolong the wait.
+    /// In a large cluster some node is always new, so nodes that arrive during the visit do not
+    /// prolong the wait.
     awaited: Arc<[MemberKey]>,
     computed: Arc<OnceCell<OutageForecast>>,
 }

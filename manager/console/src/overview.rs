@@ -1,4 +1,5 @@
-//! The first page. Its first screen has the health, four figures, the problems and the rollout; the chart and the latest pulls follow.
+//! The first page. Its first screen has the health, four figures, the problems and the rollout; the
+//! chart and the latest pulls follow.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,8 @@ const PROBLEMS: usize = 3;
 const JOBS: usize = 8;
 /// Rows in the table of pulls.
 const PULLS: usize = 6;
-/// The page is updated twice a second, which is too often to sum a week of pulls. Nodes report at this interval.
+/// The page is updated twice a second, which is too often to sum a week of pulls. Nodes report at
+/// this interval.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(2);
 /// Percentiles need a row for each pull.
 const WAITS_INTERVAL: Duration = Duration::from_secs(10);
@@ -229,7 +231,8 @@ fn recent_pulls(recent: &[SizedPull]) -> Markup {
     }
 }
 
-/// The problems, the worst first. The element is always there, so that updates keep the elements after it as they are.
+/// The problems, the worst first. The element is always there, so that updates keep the elements
+/// after it as they are.
 fn attention(problems: &[HealthProblem], bypasses: &BypassList) -> Markup {
     let problems = problems.iter().map(|it| {
         problem_item(

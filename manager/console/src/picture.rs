@@ -11,7 +11,8 @@ pub(super) mod pieces;
 
 const WIDTH: u64 = 600;
 
-/// A kind of traffic. Each has one colour on all pages: the strongest for what peers save, and grey for registries.
+/// A kind of traffic. Each has one colour on all pages: the strongest for what peers save, and grey
+/// for registries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Traffic {
     Store,

@@ -1,5 +1,5 @@
-//! Lists with filters. These are the API's query parameters, sent with GET, so that the page's address
-//! contains them.
+//! Lists with filters. These are the API's query parameters, sent with GET, so that the page's
+//! address contains them.
 
 use std::ops::Deref;
 
@@ -29,7 +29,8 @@ pub(super) struct ListQuery<T> {
     address: ListAddress,
 }
 
-/// The path and the parameters of a list: all of a [`ListQuery`] that is the same for each type of query.
+/// The path and the parameters of a list: all of a [`ListQuery`] that is the same for each type of
+/// query.
 #[derive(Debug, Clone)]
 pub(super) struct ListAddress {
     at: String,

@@ -1,8 +1,8 @@
 //! Carries out a form once, however often it is sent.
 //!
-//! After a double click, a browser abandons its first request and shows the response to the second. That response must have
-//! the secret of the token that the first one created. So each rendered form has a random id, and a repeated request gets the
-//! first one's response.
+//! After a double click, a browser abandons its first request and shows the response to the second.
+//! That response must have the secret of the token that the first one created. So each rendered
+//! form has a random id, and a repeated request gets the first one's response.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! The live picture of a rollout on the overview.
 //!
-//! It is made from the records of pulls, so every manager shows the same, also after the rollout and after a restart. Records
-//! name the kind of each byte's source and not the peer, so lines join groups of nodes.
+//! It is made from the records of pulls, so every manager shows the same, also after the rollout
+//! and after a restart. Records name the kind of each byte's source and not the peer, so lines join
+//! groups of nodes.
 
 mod drawing;
 mod model;

@@ -116,7 +116,8 @@ fn last_error(upstream: &UpstreamInfo) -> Markup {
     }
 }
 
-/// When the rate limit resets, else when nodes retry (`backoff_until`, Unix time in ms), else the latest that it can reset.
+/// When the rate limit resets, else when nodes retry (`backoff_until`, Unix time in ms), else the
+/// latest that it can reset.
 fn reset(upstream: &UpstreamInfo, backoff_until: Option<u64>) -> Markup {
     let at = upstream.resets_at.map(|at| at * 1000).or(backoff_until);
     match (at, upstream.remaining.and(upstream.window_seconds)) {

@@ -1,4 +1,5 @@
-//! How long pods waited for their images: the parts of one wait, the chart, and the images with the longest waits.
+//! How long pods waited for their images: the parts of one wait, the chart, and the images with the
+//! longest waits.
 
 use darner_api::pulls::views::{duration_text, utc_text};
 use darner_api::pulls::waits::{PodWait, PodWaits, RepositoryWaits, WaitStep};

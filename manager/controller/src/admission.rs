@@ -1,7 +1,8 @@
 //! Whether a pull may begin now, without getting in a workload's way. Pure.
 //!
-//! A kubelet pulls one image at a time, and does not cancel a pull. So a pull begins only on a node where no pod waits, and
-//! only for an image that the cluster holds. One node goes first with an image that only a kubelet can fetch.
+//! A kubelet pulls one image at a time, and does not cancel a pull. So a pull begins only on a node
+//! where no pod waits, and only for an image that the cluster holds. One node goes first with an
+//! image that only a kubelet can fetch.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -10,9 +11,11 @@ use darner_service_settings::KubernetesSettings;
 use super::objects::{ClusterObjects, ObjectKey, WatchedNode, WatchedPodState};
 use super::pull::{NodePull, PullPodOptions};
 
-/// The scheduler learns late of a pod that it has not placed, so the last places of a node are left to it.
+/// The scheduler learns late of a pod that it has not placed, so the last places of a node are left
+/// to it.
 const SPARE_PODS: usize = 2;
-/// A quota must keep this many pods free, and as many as it has counted, so that its workloads can double.
+/// A quota must keep this many pods free, and as many as it has counted, so that its workloads can
+/// double.
 pub(super) const SPARE_QUOTA: usize = 100;
 /// The same in a namespace that the operator has named for Darner's pods.
 pub(super) const SPARE_QUOTA_IF_NAMED: usize = 10;

@@ -219,8 +219,8 @@ impl PullDriver {
         pulls.collect()
     }
 
-    /// Fails the pulls in other namespaces than the allowed ones. Otherwise every user of Darner could pull with the
-    /// secrets of every namespace.
+    /// Fails the pulls in other namespaces than the allowed ones. Otherwise every user of Darner
+    /// could pull with the secrets of every namespace.
     fn pulls_of_jobs(&self) -> Vec<(NodePull, PullRequester)> {
         let (Some(jobs), Some(default)) = (&self.jobs, self.job_namespaces.first()) else {
             return Vec::new();

@@ -1,7 +1,8 @@
-//! The fields of watched objects that decisions need. The rest is skipped while parsing, so a large cluster fits in memory,
-//! and the environment of containers is never kept.
+//! The fields of watched objects that decisions need. The rest is skipped while parsing, so a large
+//! cluster fits in memory, and the environment of containers is never kept.
 //!
-//! `kube` compiles its whole watcher again for each type. So there are only two: one for pods, and one for all other kinds.
+//! `kube` compiles its whole watcher again for each type. So there are only two: one for pods, and
+//! one for all other kinds.
 
 use std::collections::BTreeMap;
 

@@ -1,16 +1,19 @@
-//! Makes nodes of Kubernetes ready before their pods come: has kubelets unpack images, and removes the startup taint.
+//! Makes nodes of Kubernetes ready before their pods come: has kubelets unpack images, and removes
+//! the startup taint.
 //!
-//! [`watch`] keeps [`objects`] from the few [`fields`] that matter. [`rollouts`] derives from it which images are
-//! needed soon, and [`queue`] when each [`pull`] runs. [`admission`] and [`room`] keep pulls out of the workloads' way. These
-//! are pure, and [`driver`] carries out their decisions.
+//! [`watch`] keeps [`objects`] from the few [`fields`] that matter. [`rollouts`] derives from it
+//! which images are needed soon, and [`queue`] when each [`pull`] runs. [`admission`] and [`room`]
+//! keep pulls out of the workloads' way. These are pure, and [`driver`] carries out their
+//! decisions.
 //!
-//! Nothing is stored and no leader is elected. A pull's pod is named after the pull, so several processes, and one that
-//! has restarted, arrive at the same pods.
+//! Nothing is stored and no leader is elected. A pull's pod is named after the pull, so several
+//! processes, and one that has restarted, arrive at the same pods.
 //!
-//! [`pulled`] and [`mirror_pods`] only observe: how long pods wait for images, and which mirrors do not start.
+//! [`pulled`] and [`mirror_pods`] only observe: how long pods wait for images, and which mirrors do
+//! not start.
 //!
-//! [`taint`] runs only in `darner controller`: a node must not wait for the manager's volume or database, and the manager
-//! needs no right to edit nodes.
+//! [`taint`] runs only in `darner controller`: a node must not wait for the manager's volume or
+//! database, and the manager needs no right to edit nodes.
 
 use std::sync::Arc;
 

@@ -79,7 +79,8 @@ impl WatchedObject for WatchedBudget {
 }
 
 impl WatchedBudget {
-    /// A budget that counts replicas allows no eviction while it selects a pod whose controller has none.
+    /// A budget that counts replicas allows no eviction while it selects a pod whose controller has
+    /// none.
     pub(super) fn is_stopped_by(&self, pod: &PullPodOptions) -> bool {
         self.selector
             .as_ref()

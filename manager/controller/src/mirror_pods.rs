@@ -1,4 +1,5 @@
-//! What Kubernetes knows about mirrors that have not joined: since when their pods exist, and why they do not start.
+//! What Kubernetes knows about mirrors that have not joined: since when their pods exist, and why
+//! they do not start.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;

@@ -16,7 +16,8 @@ use super::limits::{WatchedBudget, WatchedQuota};
 use super::mirror_pods::WatchedMirrorPod;
 use super::pull::{self, PULL_LABEL};
 
-/// `"true"` opts in, and any other value opts out: on a workload, else on its pod template, else on its namespace.
+/// `"true"` opts in, and any other value opts out: on a workload, else on its pod template, else on
+/// its namespace.
 pub(super) const ANNOTATION: &str = "darner/unpack-ahead";
 
 pub(super) type Labels = BTreeMap<String, String>;

@@ -102,8 +102,8 @@ impl PullPods {
         }
     }
 
-    /// The controller is the role that lets Darner create the pod. So Kubernetes deletes the pod when Darner no longer may.
-    /// Without a controller, the pod would stop `kubectl drain`.
+    /// The controller is the role that lets Darner create the pod. So Kubernetes deletes the pod
+    /// when Darner no longer may. Without a controller, the pod would stop `kubectl drain`.
     async fn owners(&self, pull: &NodePull) -> Result<Vec<Value>, KubernetesError> {
         let KubernetesSettings {
             rollouts_role,
@@ -132,7 +132,8 @@ impl PullPods {
         };
         controller["controller"] = true.into();
         let mut owners = vec![controller];
-        // Karpenter keeps a node for longer after each pod that no DaemonSet owns, and pins create pods for ever.
+        // Karpenter keeps a node for longer after each pod that no DaemonSet owns, and pins create
+        // pods for ever.
         let is_beside_mirrors = self.settings.unpack_namespaces.first() == Some(&pull.namespace);
         if let Some(mirrors) = mirror_daemon_set
             .as_ref()

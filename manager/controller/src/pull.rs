@@ -1,7 +1,8 @@
 //! The pod that makes a kubelet pull and unpack an image without running it.
 //!
-//! Its command is below `/proc`, where neither an image nor a volume can put a file. So the container fails before its
-//! first instruction, and the pod ends by itself. The chart's admission policy allows Darner no other pod.
+//! Its command is below `/proc`, where neither an image nor a volume can put a file. So the
+//! container fails before its first instruction, and the pod ends by itself. The chart's admission
+//! policy allows Darner no other pod.
 
 use std::time::Duration;
 
@@ -162,7 +163,8 @@ pub(super) fn outcome(status: &PodStatusFields) -> Option<KubeletOutcome> {
         .cloned()
         .unwrap_or_default();
     let state = container.state.into_values().next().unwrap_or_default();
-    // containerd creates the container and cannot start it. CRI-O already looks for the command when it creates one.
+    // containerd creates the container and cannot start it. CRI-O already looks for the command
+    // when it creates one.
     if !container.image_id.is_empty() || state.message.contains(COMMAND) {
         let digest = container.image_id.split_once('@');
         let digest = digest.map(|(_, digest)| digest.to_owned());

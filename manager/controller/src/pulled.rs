@@ -1,7 +1,8 @@
-//! Follows the kubelets' `Pulled` events, to learn how long pods wait for images. A mirror sees neither the kubelet's queue
-//! nor the unpacking after the last byte.
+//! Follows the kubelets' `Pulled` events, to learn how long pods wait for images. A mirror sees
+//! neither the kubelet's queue nor the unpacking after the last byte.
 //!
-//! [`event`] parses and [`matching`] decides. Without the permission, or without events, pulls only lack these times.
+//! [`event`] parses and [`matching`] decides. Without the permission, or without events, pulls only
+//! lack these times.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -87,8 +88,9 @@ impl PulledEvents {
         }
     }
 
-    /// There is no list before the watch: tenants decide the size of events, and a watch needs memory for only one. Without a
-    /// `version` to resume from, the watch begins with the events that exist.
+    /// There is no list before the watch: tenants decide the size of events, and a watch needs
+    /// memory for only one. Without a `version` to resume from, the watch begins with the events
+    /// that exist.
     async fn watch(
         &self,
         client: &Client,

@@ -1,7 +1,7 @@
 //! Decides when the pod of each wanted pull is created and deleted. Pure.
 //!
-//! A node runs one pull at a time. A pull that is no longer wanted runs to its end: the pod for which it was meant may
-//! be waiting for the same image.
+//! A node runs one pull at a time. A pull that is no longer wanted runs to its end: the pod for
+//! which it was meant may be waiting for the same image.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -21,7 +21,8 @@ pub(super) const WATCH_DELAY: Duration = Duration::from_secs(30);
 pub(super) const LINGER: Duration = Duration::from_secs(3);
 /// A failed pull that is still wanted is repeated after this time, which doubles with each failure.
 pub(super) const RETRY: Duration = Duration::from_secs(30);
-/// Pods that wait for a node get this long after it has opened for them. The scheduler backs off for up to ten seconds.
+/// Pods that wait for a node get this long after it has opened for them. The scheduler backs off
+/// for up to ten seconds.
 pub(super) const FIRST_PODS: Duration = Duration::from_secs(12);
 
 #[derive(Debug, Default)]
@@ -207,7 +208,8 @@ impl PullQueue {
     }
 }
 
-/// The outcome of a pin's pull that needs no pod, because the node lists the image with that digest.
+/// The outcome of a pin's pull that needs no pod, because the node lists the image with that
+/// digest.
 fn found_on_node(cluster: &ClusterObjects, pull: &NodePull) -> Option<KubeletOutcome> {
     let digest = pull
         .facts

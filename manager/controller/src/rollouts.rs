@@ -1,7 +1,7 @@
 //! Which images the workloads that opt in will need soon. Pure.
 //!
-//! A rollout is no event here, but a state: a pod lacks an image of its workload's template. So a paused rollout counts,
-//! and so does one that began before this process.
+//! A rollout is no event here, but a state: a pod lacks an image of its workload's template. So a
+//! paused rollout counts, and so does one that began before this process.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -63,8 +63,8 @@ struct NewImage<'a> {
 
 /// The pulls that rollouts want now. Pods on one node give the same pull several times.
 ///
-/// A pull waits until the seeds or a node hold its image. If the seeds cannot fetch it, the workload's first new pod does. Only
-/// a paused rollout has none, and needs a pull to go first.
+/// A pull waits until the seeds or a node hold its image. If the seeds cannot fetch it, the
+/// workload's first new pod does. Only a paused rollout has none, and needs a pull to go first.
 pub(super) fn pulls(cluster: &ClusterObjects, facts: &RolloutFacts<'_>) -> Vec<RolloutPull> {
     let new: Vec<_> = new_images(cluster).collect();
     if new.is_empty() {
@@ -149,7 +149,8 @@ fn new_images(cluster: &ClusterObjects) -> impl Iterator<Item = NewImage<'_>> {
         .map(|pod| (&pod.node, pod.images.first()))
         .collect();
     let new = pods.filter_map(|(_, pod)| images_of_successor(cluster, pod));
-    // A node may list the image before the pull's pod shows its outcome, which the workload's event needs.
+    // A node may list the image before the pull's pod shows its outcome, which the workload's event
+    // needs.
     new.flatten().filter(
         move |NewImage {
                   pod,
@@ -163,8 +164,8 @@ fn new_images(cluster: &ClusterObjects) -> impl Iterator<Item = NewImage<'_>> {
     )
 }
 
-/// A pod's successor is expected on the same node. For a Deployment that is a guess, which the scheduler helps to come
-/// true: it prefers nodes that have the image.
+/// A pod's successor is expected on the same node. For a Deployment that is a guess, which the
+/// scheduler helps to come true: it prefers nodes that have the image.
 fn images_of_successor<'a>(
     cluster: &'a ClusterObjects,
     pod: &'a WatchedPod,

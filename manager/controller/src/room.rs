@@ -5,7 +5,8 @@ use bytesize::ByteSize;
 use super::objects::{ClusterObjects, ImageKey};
 use super::pull::NodePull;
 
-/// The disk space for each byte of compressed layers: the layers, and files of three times their size.
+/// The disk space for each byte of compressed layers: the layers, and files of three times their
+/// size.
 pub(super) const UNPACKED_FACTOR: u64 = 4;
 /// An image of unknown size counts as this large, or as large as the largest image on the node.
 pub(super) const ASSUMED_SIZE: u64 = 1 << 30;

@@ -1,5 +1,5 @@
-//! Finds the absent nodes that Kubernetes no longer wants, so that scaling down is no failure. It sends requests only while
-//! a node is absent, and a failed request removes no node.
+//! Finds the absent nodes that Kubernetes no longer wants, so that scaling down is no failure. It
+//! sends requests only while a node is absent, and a failed request removes no node.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ use super::objects::WatchedNode;
 use super::watch::{ClusterWatch, resource};
 
 const INTERVAL: Duration = Duration::from_secs(3);
-/// The Cluster Autoscaler and Karpenter set these before they end a machine. Its Node may outlast it by minutes.
+/// The Cluster Autoscaler and Karpenter set these before they end a machine. Its Node may outlast
+/// it by minutes.
 const REMOVAL_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
 
 type ScaledWorkload = Object<ScaleSpec, ScaleStatus>;
@@ -75,7 +76,8 @@ async fn check_mirrors(
     ) else {
         return Ok(());
     };
-    // Counted before the request, so that a mirror that returns meanwhile is not both absent and up.
+    // Counted before the request, so that a mirror that returns meanwhile is not both absent and
+    // up.
     let up = members.with_state(|it| it.count(Role::Mirror));
     let set = read::<DaemonSet>(settings, name).await?;
     let watch = watch.filter(|watch| watch.is_complete() && watch.problem().is_none());

@@ -31,8 +31,8 @@ impl ImageSeeder {
         }
     }
 
-    /// A private image on a mirror does not wait for the seeds, which may take several seconds to say that they lack credentials. A
-    /// public one waits, so that its pulls need no pull secret.
+    /// A private image on a mirror does not wait for the seeds, which may take several seconds to
+    /// say that they lack credentials. A public one waits, so that its pulls need no pull secret.
     pub(super) fn progress(&self, image: &AwaitedImage) -> SeedProgress {
         let of_seeds = self.progress.get(image).copied();
         match of_seeds.unwrap_or(SeedProgress::Fetching) {
@@ -49,7 +49,8 @@ impl ImageSeeder {
             .with_state(|catalog| catalog.size_if_held(&name, architecture, must_be_private))
     }
 
-    /// Starts one more job, and follows the others. The job for an image that is neither wanted nor `is_in_use` is cancelled.
+    /// Starts one more job, and follows the others. The job for an image that is neither wanted nor
+    /// `is_in_use` is cancelled.
     pub(super) async fn follow(
         &mut self,
         wanted: &BTreeSet<AwaitedImage>,

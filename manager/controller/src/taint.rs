@@ -1,7 +1,8 @@
-//! Removes the startup taint from a node once its runtime pulls through a ready mirror, or after a timeout.
+//! Removes the startup taint from a node once its runtime pulls through a ready mirror, or after a
+//! timeout.
 //!
-//! The controller asks each mirror's `/readyz`. So mirrors need no right to edit nodes, and a mirror that never starts
-//! is no special case.
+//! The controller asks each mirror's `/readyz`. So mirrors need no right to edit nodes, and a
+//! mirror that never starts is no special case.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -31,7 +32,8 @@ pub(super) struct TaintRemover {
     timeout: Duration,
 }
 
-/// When this process first saw each tainted node ready, by uid. A node that is not ready takes no pods anyway.
+/// When this process first saw each tainted node ready, by uid. A node that is not ready takes no
+/// pods anyway.
 #[derive(Debug, Default)]
 pub(super) struct HeldNodes(HashMap<String, Duration>);
 
@@ -155,7 +157,8 @@ impl TaintRemover {
         if others.len() == node.taints.len() {
             return Err(KubernetesError::NotFound);
         }
-        // The list is replaced whole. The version turns another controller's change into a conflict, and not into a loss.
+        // The list is replaced whole. The version turns another controller's change into a
+        // conflict, and not into a loss.
         let patch = json!({ "metadata": { "resourceVersion": node.version }, "spec": { "taints": others } });
         let nodes = Api::<DynamicObject>::all_with(self.watch.client.clone(), &resource::<Node>());
         call(

@@ -97,7 +97,8 @@ fn pulls_of(cluster: &ClusterObjects, seeds: SeedProgress, refused: &[&str]) -> 
         .collect()
 }
 
-/// A Deployment whose template has `web:2`, with pods of `web:1` on all nodes and one that waits for a node.
+/// A Deployment whose template has `web:2`, with pods of `web:1` on all nodes and one that waits
+/// for a node.
 fn rollout(on_namespace: Option<&str>, on_workload: Option<&str>) -> ClusterObjects {
     let mut cluster = cluster();
     let annotations = |value: Option<&str>| json!(value.map(|it| json!({ ANNOTATION: it })));

@@ -23,9 +23,11 @@ use super::objects::{ClusterObjects, Objects, WatchedObject};
 
 /// Objects in one response of a list.
 const PAGE_SIZE: u32 = 250;
-/// The API server ends a watch after this many seconds. So a connection that has gone silent is noticed five seconds later.
+/// The API server ends a watch after this many seconds. So a connection that has gone silent is
+/// noticed five seconds later.
 const WATCH_SECONDS: u32 = 25;
-/// A watch that resumes says nothing until an object changes. One that is still broken fails again within this time.
+/// A watch that resumes says nothing until an object changes. One that is still broken fails again
+/// within this time.
 const ERROR_LIFETIME: Duration = Duration::from_secs(90);
 
 type ObjectsField<T> = fn(&mut ClusterObjects) -> &mut Objects<T>;
@@ -88,7 +90,8 @@ impl ClusterWatch {
         watch
     }
 
-    /// Apart from the other kinds, so that nothing else waits for these pods or needs the permission.
+    /// Apart from the other kinds, so that nothing else waits for these pods or needs the
+    /// permission.
     pub(super) fn of_mirror_pods(
         client: Client,
         namespace: String,
@@ -181,7 +184,8 @@ impl ClusterWatch {
 
     fn failed(&self, path: &str, error: watcher::Error) {
         use watcher::Error::{InitialListFailed, WatchStartFailed};
-        // Watches break and expire in healthy clusters. Only one that cannot begin again is a problem.
+        // Watches break and expire in healthy clusters. Only one that cannot begin again is a
+        // problem.
         let (InitialListFailed(error) | WatchStartFailed(error)) = error else {
             return tracing::debug!(%error, path, "a watch of the Kubernetes API has ended");
         };

@@ -370,7 +370,8 @@ fn seal(manager: &ManagerSettings) -> Result<Option<Arc<Seal>>, ManagerStartErro
     Ok(seal.map(Arc::new))
 }
 
-/// Checks the files and directories that [`ManagerInstance::bind`] needs, without the database's content.
+/// Checks the files and directories that [`ManagerInstance::bind`] needs, without the database's
+/// content.
 pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let (manager, identity) = (&settings.manager, &settings.identity);
     let database = match DatabaseLocation::of(settings) {

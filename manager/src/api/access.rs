@@ -1,8 +1,9 @@
 //! Authentication and authorisation: the middleware that enforces what a route requires.
 //!
-//! Clients authenticate with a token (`Authorization: Bearer`) or a session's cookie. In a session, requests that
-//! change something also need the session's `X-CSRF-Token`, which pages of other sites cannot know. Credentials in URLs
-//! are ignored. Requests at [the local socket](super::local_socket) need none.
+//! Clients authenticate with a token (`Authorization: Bearer`) or a session's cookie. In a session,
+//! requests that change something also need the session's `X-CSRF-Token`, which pages of other
+//! sites cannot know. Credentials in URLs are ignored. Requests at [the local
+//! socket](super::local_socket) need none.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -92,7 +93,8 @@ impl Entitlement {
         }
     }
 
-    /// An account may be lowered or removed while its event stream is open. The stream then ends before its next event.
+    /// An account may be lowered or removed while its event stream is open. The stream then ends
+    /// before its next event.
     pub fn guard(entitlement: Option<Self>, response: Response) -> Response {
         let kind = response.headers().get(header::CONTENT_TYPE);
         let Some(entitlement) =

@@ -1,4 +1,5 @@
-//! The API's port, with or without TLS, and its local socket. One type for all, so that the HTTP server is compiled once.
+//! The API's port, with or without TLS, and its local socket. One type for all, so that the HTTP
+//! server is compiled once.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

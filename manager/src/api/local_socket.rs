@@ -1,7 +1,7 @@
 //! The Unix socket at which the manager's own user and root use the API without a login.
 //!
-//! Both can already read and change the database, so the socket gives them nothing more. It makes `kubectl exec` enough to run
-//! commands, also while the identity provider is down.
+//! Both can already read and change the database, so the socket gives them nothing more. It makes
+//! `kubectl exec` enough to run commands, also while the identity provider is down.
 
 use std::fs::{self, Permissions};
 use std::io;

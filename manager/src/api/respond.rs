@@ -14,7 +14,8 @@ use super::access::with_session;
 use crate::jobs::CreatedJob;
 use crate::operations::session::AccountLogin;
 
-/// Not `axum::Json`: its writer would compile the serializers of stored and streamed types a second time.
+/// Not `axum::Json`: its writer would compile the serializers of stored and streamed types a second
+/// time.
 pub(super) fn ok(body: impl Serialize) -> Response {
     json(serde_json::to_vec(&body))
 }

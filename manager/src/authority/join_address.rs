@@ -34,7 +34,8 @@ impl JoinAddress {
         format!("echo {token} | darner join {quote}{url}{quote}")
     }
 
-    /// The host may have got its address after the manager's start, so a wildcard is resolved each time.
+    /// The host may have got its address after the manager's start, so a wildcard is resolved each
+    /// time.
     fn url(&self) -> String {
         let bound = match self {
             Self::Configured(url) => return url.clone(),

@@ -1,4 +1,5 @@
-//! Admits the chart's pods by their service account tokens, and publishes the CA certificates with which they verify this manager.
+//! Admits the chart's pods by their service account tokens, and publishes the CA certificates with
+//! which they verify this manager.
 
 use std::time::Duration;
 
@@ -57,7 +58,8 @@ impl PodAdmission {
 }
 
 impl Authority {
-    /// Runs until the process drains. Other tools may empty the ConfigMap, so it is compared each time.
+    /// Runs until the process drains. Other tools may empty the ConfigMap, so it is compared each
+    /// time.
     pub(super) async fn publish_for_pods(&self, shutdown: &ProcessShutdown) {
         let Some(pods) = self.shared.pods.as_ref().filter(|_| self.shared.issues) else {
             return;

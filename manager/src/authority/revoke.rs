@@ -1,7 +1,8 @@
 //! Revokes the certificates of a node.
 //!
-//! EKS names nodes after their addresses, so a later machine may get a revoked name. A revocation therefore has the UID of the Node.
-//! That is read at the revocation, and not at the join: a machine keeps its certificate when it registers another Node.
+//! EKS names nodes after their addresses, so a later machine may get a revoked name. A revocation
+//! therefore has the UID of the Node. That is read at the revocation, and not at the join: a
+//! machine keeps its certificate when it registers another Node.
 
 use darner_proto::id::HostId;
 use darner_service::clock::now_seconds;

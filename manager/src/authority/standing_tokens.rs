@@ -1,8 +1,9 @@
 //! Standing join tokens: any number of processes may join with them, at any time. They come from a
 //! file, a Kubernetes Secret or both, and are read again while the manager runs.
 //!
-//! A line of the file is `darner-join.<role>.<16 hexadecimal digits>.<32 or more hexadecimal digits>`. These tokens do not
-//! admit a revoked node.
+//! A line of the file is
+//! `darner-join.<role>.<16 hexadecimal digits>.<32 or more hexadecimal digits>`. These tokens do
+//! not admit a revoked node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,8 +23,8 @@ use super::ClusterAuthorityError;
 
 /// How often the file and the Secret are read.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
-/// An unknown token may be newer than the last read, so it triggers another one, but no more often than this:
-/// unauthenticated clients can send unknown tokens.
+/// An unknown token may be newer than the last read, so it triggers another one, but no more often
+/// than this: unauthenticated clients can send unknown tokens.
 const MIN_READ_PAUSE: Duration = Duration::from_secs(1);
 
 /// The roles that the Secret has a token for; each role's name is a key in it.

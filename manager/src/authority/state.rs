@@ -30,8 +30,8 @@ pub struct AuthorityState {
     pub tokens: BTreeMap<String, TokenRecord>,
     /// Revocations by node id: certificates issued up to this Unix time in seconds are not trusted.
     pub revoked: BTreeMap<String, u64>,
-    /// The revocations that are for one Kubernetes Node: its UID, or `None` if no Node had that name any more. Any other
-    /// revocation is for all machines of its name.
+    /// The revocations that are for one Kubernetes Node: its UID, or `None` if no Node had that
+    /// name any more. Any other revocation is for all machines of its name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub revoked_nodes: BTreeMap<String, Option<String>>,
     /// When each process joined with a token made here, by `role/node id`.
@@ -206,8 +206,9 @@ impl AuthorityState {
         }
         // Otherwise the holder of a token could take over the id of any node that is down.
         let name = format!("{role}/{id}");
-        // A time in the future is from a clock that has since been corrected. A node that joined then needs another
-        // certificate, and a token that was made then is older than any join since.
+        // A time in the future is from a clock that has since been corrected. A node that joined
+        // then needs another certificate, and a token that was made then is older than any join
+        // since.
         let is_future = |time: u64| time > now.saturating_add(SKEW);
         let joined = self.joined.get(&name).filter(|joined| !is_future(**joined));
         if joined.is_some_and(|joined| *joined >= record.made || is_future(record.made)) {
@@ -220,8 +221,8 @@ impl AuthorityState {
         Ok(())
     }
 
-    /// Lets node `id` join with a standing token, or with that of its pod. `node_uid` is that of the pod's Node, which
-    /// must still exist.
+    /// Lets node `id` join with a standing token, or with that of its pod. `node_uid` is that of
+    /// the pod's Node, which must still exist.
     ///
     /// # Errors
     /// Its certificates were revoked. The age of a standing token is not known, so it takes a new
@@ -280,7 +281,8 @@ impl AuthorityState {
         Ok(())
     }
 
-    /// Lets later Nodes join under the revoked `id`. `node_uid` is that of the Node which has the name now.
+    /// Lets later Nodes join under the revoked `id`. `node_uid` is that of the Node which has the
+    /// name now.
     pub fn limit_revocation(&mut self, id: &HostId, node_uid: Option<String>) {
         self.revoked_nodes.insert(id.to_string(), node_uid);
     }

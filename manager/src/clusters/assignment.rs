@@ -146,8 +146,8 @@ impl ClusterSet {
     }
 
     /// Narrows the configuration to the host's cluster: its schedulers, its seeds and its rules.
-    /// Logins are included only if `with_logins`, for nodes that read upstream for others. Without `host`, the
-    /// [`DEFAULT`] cluster is used.
+    /// Logins are included only if `with_logins`, for nodes that read upstream for others. Without
+    /// `host`, the [`DEFAULT`] cluster is used.
     pub fn configuration_for(
         &self,
         all: &Arc<Configuration>,

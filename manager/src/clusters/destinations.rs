@@ -1,5 +1,5 @@
-//! Where the rules send clients' credentials, so that the audit log can name each change. In the line with the whole document, a
-//! new host is easily missed. Pure.
+//! Where the rules send clients' credentials, so that the audit log can name each change. In the
+//! line with the whole document, a new host is easily missed. Pure.
 
 use darner_api::clusters::NodeRules;
 use darner_proto::pattern::RegistryPattern;
@@ -7,7 +7,8 @@ use darner_service_settings::config::known_url;
 
 use crate::sort;
 
-/// An action and a sentence for each registry whose credentials go elsewhere with the rules `after`.
+/// An action and a sentence for each registry whose credentials go elsewhere with the rules
+/// `after`.
 pub(super) fn changes(before: &NodeRules, after: &NodeRules) -> Vec<(&'static str, String)> {
     let rules = before.upstreams.iter().chain(&after.upstreams);
     let names = sort::distinct(rules.map(|rule| rule.registry.as_str()));

@@ -40,8 +40,9 @@ impl RegistryPasswords {
         self.0.keys().map(String::as_str)
     }
 
-    /// Adds the stored passwords that are still valid: those of registries whose URL, token service and username have not
-    /// changed. A new address requires the password again, so that a user cannot redirect a stored one to another server.
+    /// Adds the stored passwords that are still valid: those of registries whose URL, token service
+    /// and username have not changed. A new address requires the password again, so that a user
+    /// cannot redirect a stored one to another server.
     #[must_use]
     pub fn or_stored(mut self, rules: &NodeRules, before: (&NodeRules, &Self)) -> Self {
         let (rules_before, stored) = before;

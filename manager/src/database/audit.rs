@@ -1,6 +1,8 @@
-//! The audit log: who changed what. Lines are only ever added. Each also goes to the log of the process that commits it.
+//! The audit log: who changed what. Lines are only ever added. Each also goes to the log of the
+//! process that commits it.
 //!
-//! The log's target is `audit`, and its fields are `actor`, `action`, `object` and `detail`. They name private images too.
+//! The log's target is `audit`, and its fields are `actor`, `action`, `object` and `detail`. They
+//! name private images too.
 
 use serde::Serialize;
 use sqlx::Row as _;

@@ -45,8 +45,8 @@ pub async fn backup(from: &DatabaseLocation, to: &Path) -> Result<u64, DatabaseE
         .map_err(|error| failed(error.to_string()))
 }
 
-/// Creates the file before SQLite does, which would make it world-readable. SQLite treats an empty file as a new
-/// database.
+/// Creates the file before SQLite does, which would make it world-readable. SQLite treats an empty
+/// file as a new database.
 async fn reserve(to: &Path) -> Result<(), String> {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);

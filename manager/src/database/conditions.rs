@@ -63,9 +63,9 @@ impl SqlConditions {
         self
     }
 
-    /// Adds the condition that `column` names `actor`, in any letter case, or one of that account's tokens
-    /// ([`ApiCaller::actor`](crate::users::credentials::ApiCaller::actor)). The column must be
-    /// collated by bytes.
+    /// Adds the condition that `column` names `actor`, in any letter case, or one of that account's
+    /// tokens ([`ApiCaller::actor`](crate::users::credentials::ApiCaller::actor)). The column must
+    /// be collated by bytes.
     pub(crate) fn and_by(mut self, column: &'static str, actor: Option<&str>) -> Self {
         if let Some(actor) = actor {
             let (column, actor) = (format!("LOWER({column})"), actor.to_ascii_lowercase());
@@ -103,7 +103,8 @@ impl SqlConditions {
     }
 }
 
-/// Runs a statement with `values` for its parameters. `sql` must be made of this program's own texts.
+/// Runs a statement with `values` for its parameters. `sql` must be made of this program's own
+/// texts.
 pub(crate) async fn fetch(
     connection: &mut AnyConnection,
     sql: impl Into<String>,

@@ -3,8 +3,9 @@
 //! A released migration is never changed: sqlx compares the checksum of each applied one. A new
 //! migration is a file in both directories of `manager/migrations` and a line here.
 //!
-//! An earlier version refuses a database with a migration that it does not know, so a rollback needs a backup. A new table that
-//! earlier versions can ignore therefore goes into `manager/migrations/additions`, which has a history of its own.
+//! An earlier version refuses a database with a migration that it does not know, so a rollback
+//! needs a backup. A new table that earlier versions can ignore therefore goes into
+//! `manager/migrations/additions`, which has a history of its own.
 
 use sqlx::SqlSafeStr as _;
 use sqlx::migrate::{Migration, MigrationType, Migrator};

@@ -8,8 +8,8 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{DatabaseError, ManagerDatabase};
 
-/// Calls `poll` every `period` until the process drains. `error_message` is logged when it starts to fail,
-/// not on every failure.
+/// Calls `poll` every `period` until the process drains. `error_message` is logged when it starts
+/// to fail, not on every failure.
 pub(crate) async fn poll_every<Polled, Failed>(
     database: &ManagerDatabase,
     period: Duration,

@@ -1,8 +1,8 @@
 //! PostgreSQL, 15 or later, for several managers over one database.
 //!
-//! After a failover, connections may lead to a server that is dead or read-only. A read-only connection serves one
-//! request, so that reading goes on, and is then closed. While writes fail, [`writable_pool`] looks for the server that
-//! accepts them.
+//! After a failover, connections may lead to a server that is dead or read-only. A read-only
+//! connection serves one request, so that reading goes on, and is then closed. While writes fail,
+//! [`writable_pool`] looks for the server that accepts them.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -120,8 +120,8 @@ fn pool(server: AnyConnectOptions) -> AnyPool {
         })
         .after_release(|connection, _| {
             Box::pin(async move {
-                // A connection that was abandoned in the middle of a statement may never answer, and occupies a slot in
-                // the pool.
+                // A connection that was abandoned in the middle of a statement may never answer,
+                // and occupies a slot in the pool.
                 let answered = timeout(CONNECTION_TIMEOUT, is_writable(connection)).await;
                 answered.map_err(|_| sqlx::Error::PoolTimedOut)?
             })

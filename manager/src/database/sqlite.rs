@@ -29,8 +29,8 @@ pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for another process that migrates the schema.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(30);
 const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// For every connection: [`LOCK_TIMEOUT`] as the lock timeout, and commits that are on disk when they
-/// return.
+/// For every connection: [`LOCK_TIMEOUT`] as the lock timeout, and commits that are on disk when
+/// they return.
 const PRAGMAS: &str = "PRAGMA busy_timeout = 2000; PRAGMA synchronous = FULL;";
 /// Must run before the first read, so that the log is never shared.
 const EXCLUSIVE_PRAGMAS: &str =
@@ -266,7 +266,8 @@ async fn schema_version(connection: &mut AnyConnection) -> Result<Option<i64>, s
         .await
 }
 
-/// Creates the file before SQLite does, which would make it world-readable. SQLite gives its log files the same mode.
+/// Creates the file before SQLite does, which would make it world-readable. SQLite gives its log
+/// files the same mode.
 async fn private_file(path: &Path) -> io::Result<FileId> {
     if let Some(directory) = path.parent().filter(|path| !path.as_os_str().is_empty()) {
         let mut builder = fs::DirBuilder::new();

@@ -1,4 +1,5 @@
-//! Runs one statement, for reading or within a transaction, and turns its failure into a [`DatabaseError`].
+//! Runs one statement, for reading or within a transaction, and turns its failure into a
+//! [`DatabaseError`].
 
 use darner_proto::invalid::Invalid;
 use futures_util::future::BoxFuture;

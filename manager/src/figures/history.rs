@@ -1,5 +1,5 @@
-//! Time series of totals, for charts: in small steps for the last half hour, in larger ones for a day. While nothing
-//! changes, two points are enough, so idle nodes cost next to no memory.
+//! Time series of totals, for charts: in small steps for the last half hour, in larger ones for a
+//! day. While nothing changes, two points are enough, so idle nodes cost next to no memory.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,6 @@
-//! Keeps the cluster's traffic history across restarts. Each manager has its own, since it counts only the nodes that it
-//! hears. A damaged file counts as missing, and one of a later format is left as it is.
+//! Keeps the cluster's traffic history across restarts. Each manager has its own, since it counts
+//! only the nodes that it hears. A damaged file counts as missing, and one of a later format is
+//! left as it is.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

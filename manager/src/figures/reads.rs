@@ -1,7 +1,8 @@
 //! Joins what nodes report about their reads from one registry. Pure.
 //!
-//! Reports of different nodes come in no useful order, so they are judged together at each step. The registry works if it works
-//! for any node: a mirror may have no route to it by design. Such a mirror's report may also come some steps after the seed's.
+//! Reports of different nodes come in no useful order, so they are judged together at each step.
+//! The registry works if it works for any node: a mirror may have no route to it by design. Such a
+//! mirror's report may also come some steps after the seed's.
 
 use std::collections::HashMap;
 
@@ -83,7 +84,8 @@ impl RegistryReads {
 mod tests {
     use super::*;
 
-    /// Each report is a node with its successes, its errors, and those of them since the last success.
+    /// Each report is a node with its successes, its errors, and those of them since the last
+    /// success.
     fn fails(reports: &[(&str, [u64; 3])]) -> bool {
         let (mut reads, mut last) = (RegistryReads::default(), HashMap::new());
         for &(node, [successes, errors, errors_in_a_row]) in reports {

@@ -163,7 +163,8 @@ impl Catalog {
         node.map_or(0, |node| node.sequence)
     }
 
-    /// Whether a node has sent all parts of its first report, and the contents of each image are known.
+    /// Whether a node has sent all parts of its first report, and the contents of each image are
+    /// known.
     pub fn knows_all_of(&self, key: &MemberKey) -> bool {
         let id = self.node_ids.get(key);
         let is_whole = |id: &NodeId| {

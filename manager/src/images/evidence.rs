@@ -1,18 +1,21 @@
 //! Whether one node has an image. Pure.
 //!
-//! A node has an image if its mirror's store or its runtime has all of it. The node reports what the store and containerd's
-//! folder hold. Other runtimes have no such folder, and containerd may discard unpacked layers, so the runtime's last pull is
-//! evidence too: a runtime requests exactly the layers that it lacks.
+//! A node has an image if its mirror's store or its runtime has all of it. The node reports what
+//! the store and containerd's folder hold. Other runtimes have no such folder, and containerd may
+//! discard unpacked layers, so the runtime's last pull is evidence too: a runtime requests exactly
+//! the layers that it lacks.
 //!
-//! The runtime may have removed the image since. So a pull counts only while containerd's folder still has the manifest, or,
-//! where the mirror cannot see that, while the store still has a part of the image.
+//! The runtime may have removed the image since. So a pull counts only while containerd's folder
+//! still has the manifest, or, where the mirror cannot see that, while the store still has a part
+//! of the image.
 
 use darner_api::images::RolloutState;
 use darner_proto_reports::holdings::RuntimeCopy;
 use darner_proto_reports::pulls::{PullOutcome, PullRecord};
 
 const CONTAINERD: &str = "containerd";
-/// Products in `User-Agent`; Podman sends `containers` or `libpod`. Other clients, such as Skopeo and scanners, read only parts of an image.
+/// Products in `User-Agent`; Podman sends `containers` or `libpod`. Other clients, such as Skopeo
+/// and scanners, read only parts of an image.
 const RUNTIMES: [&str; 5] = [CONTAINERD, "containers", "libpod", "cri-o", "docker"];
 
 /// What the mirror's stores hold of an image.

@@ -1,6 +1,7 @@
 //! A set of the catalog's ids. Pure.
 
-/// A sorted list: thousands of nodes with hundreds of images make millions of entries, and a tree takes twice the memory.
+/// A sorted list: thousands of nodes with hundreds of images make millions of entries, and a tree
+/// takes twice the memory.
 #[derive(Debug, Clone, Default)]
 pub(super) struct IdSet(Vec<u32>);
 

@@ -1,12 +1,15 @@
-//! Predicts which images would still pull on a new node, without credentials, if their registries responded with 503 now. Pure.
+//! Predicts which images would still pull on a new node, without credentials, if their registries
+//! responded with 503 now. Pure.
 //!
-//! Each node [reports](darner_proto_reports::outage::report) what it would give out, by the rules that decide its pulls. [`cluster`] groups
-//! the reports, [`repository`] combines them as a new node would, and [`obstacle`] explains a failure. Any node can withhold a
-//! tag, so the verdict is "unknown" while one is up and has not reported.
+//! Each node [reports](darner_proto_reports::outage::report) what it would give out, by the rules
+//! that decide its pulls. [`cluster`] groups the reports, [`repository`] combines them as a new
+//! node would, and [`obstacle`] explains a failure. Any node can withhold a tag, so the verdict is
+//! "unknown" while one is up and has not reported.
 //!
 //! A new node may be set up like any node that is up, so the runtime with the least cover decides.
 //!
-//! An image is listed if a runtime has it or has pulled it past its mirror, or if the stores have all of it.
+//! An image is listed if a runtime has it or has pulled it past its mirror, or if the stores have
+//! all of it.
 
 mod cluster;
 mod image;
@@ -141,7 +144,8 @@ pub(crate) fn forecast_without(
     }
 }
 
-/// Sorted by name. Clusters share nothing, so a name gets the worst result among those that have it.
+/// Sorted by name. Clusters share nothing, so a name gets the worst result among those that have
+/// it.
 fn forecast_names(question: &ForecastQuestion) -> Vec<NameForecast> {
     let clusters = sort::groups(question.nodes.iter().map(|it| (it.cluster.as_str(), it)));
     let (wanted, mut names) = (question.name.as_deref(), Vec::new());

@@ -1,9 +1,10 @@
 //! Which repositories are private. Pure.
 //!
-//! Records from the time when a repository was public have its name, and nodes may still hold its public images. So the
-//! manager keeps two times for each repository: when a node last found it private, and when the registry last served an
-//! anonymous request. Viewers do not see the name while the first is the later one. Both times only grow, so the order of
-//! reports does not matter, and several managers can merge what they know.
+//! Records from the time when a repository was public have its name, and nodes may still hold its
+//! public images. So the manager keeps two times for each repository: when a node last found it
+//! private, and when the registry last served an anonymous request. Viewers do not see the name
+//! while the first is the later one. Both times only grow, so the order of reports does not matter,
+//! and several managers can merge what they know.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -25,7 +26,8 @@ pub(super) struct PrivacyTimes {
 
 #[derive(Debug, Default)]
 pub(super) struct RepositoryPrivacy {
-    /// It also has the repositories that were never private, since an older refusal may be reported later.
+    /// It also has the repositories that were never private, since an older refusal may be reported
+    /// later.
     times: HashMap<String, PrivacyTimes>,
     /// The names whose rows in the database are outdated.
     unsaved: BTreeSet<String>,
@@ -56,7 +58,8 @@ impl RepositoryPrivacy {
         }
     }
 
-    /// A pull without an answer is marked private too, and a public one may have been served from a cache. Neither tells anything.
+    /// A pull without an answer is marked private too, and a public one may have been served from a
+    /// cache. Neither tells anything.
     pub(super) fn add_pull(&mut self, pull: &PullRecord, now_ms: u64) {
         let is_served = matches!(pull.outcome, PullOutcome::Complete | PullOutcome::Checked);
         if pull.private && is_served && pull.digest.is_some() && !pull.is_served_in_outage() {
@@ -97,7 +100,8 @@ impl RepositoryPrivacy {
         }
     }
 
-    /// Any client can have names refused that never existed. So the repositories that were both public and private stay longest.
+    /// Any client can have names refused that never existed. So the repositories that were both
+    /// public and private stay longest.
     fn forget_a_tenth(&mut self) {
         let mut all = Vec::from_iter(self.times.drain());
         sort::by_key(&mut all, |(_, it)| {

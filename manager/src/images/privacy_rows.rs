@@ -1,4 +1,5 @@
-//! Keeps [the privacy of repositories](super::privacy) in the database, and reads what other managers have found.
+//! Keeps [the privacy of repositories](super::privacy) in the database, and reads what other
+//! managers have found.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;

@@ -222,7 +222,8 @@ impl RolloutTarget {
         let figures = WaitFigures::of(rollout.items.iter().filter_map(|it| it.pod_wait.as_ref()));
         if let Some((median, longest)) = figures.median_ms.zip(figures.longest_ms) {
             let (median, longest) = (duration_text(median), duration_text(longest));
-            // A pull by tag that has bypassed its mirror has no digest, so some nodes may have no time.
+            // A pull by tag that has bypassed its mirror has no digest, so some nodes may have no
+            // time.
             let nodes = count_text(figures.pulls, "node");
             rollout.summary += &format!(
                 "; on {nodes}, the first pods waited a median of {median}, and at most {longest}"
@@ -301,7 +302,8 @@ pub(crate) fn parse_name(
     }
 }
 
-/// Nodes report commits, and not the branches that lead to them. The default branch stands for the only commit that they hold.
+/// Nodes report commits, and not the branches that lead to them. The default branch stands for the
+/// only commit that they hold.
 fn only_commit(
     model: &Revision,
     held: impl Iterator<Item = Revision>,

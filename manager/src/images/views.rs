@@ -284,7 +284,8 @@ impl Catalog {
         holders.into_values().collect()
     }
 
-    /// Whether the user must not see the name, even in records and images from the time when it was public.
+    /// Whether the user must not see the name, even in records and images from the time when it was
+    /// public.
     pub fn hides(&self, visibility: Visibility, repository: &Repository) -> bool {
         visibility == Visibility::Public && self.privacy.is_private(repository)
     }
@@ -295,7 +296,8 @@ impl Catalog {
             .is_ok_and(|name: ImageName| self.hides(visibility, &name.repository))
     }
 
-    /// Whether a node holds a public image of this repository, and if `reference` is given, with that tag or digest.
+    /// Whether a node holds a public image of this repository, and if `reference` is given, with
+    /// that tag or digest.
     pub fn is_public(&self, repository: &Repository, reference: Option<&Reference>) -> bool {
         let is_shown = |it: &&CatalogImage| self.shows_in(Visibility::Public, it, repository);
         let mut public = self.images_of(repository).filter(is_shown);
@@ -311,7 +313,8 @@ impl Catalog {
         })
     }
 
-    /// The bytes of the image of this name, if a node holds all of it. Without `architecture`, any platform counts.
+    /// The bytes of the image of this name, if a node holds all of it. Without `architecture`, any
+    /// platform counts.
     pub fn size_if_held(
         &self,
         name: &ImageName,
@@ -359,7 +362,8 @@ impl Catalog {
         node.is_some_and(|node| node.is_listed)
     }
 
-    /// For each blob, the name of a public image that has it. One that some nodes hold only in part goes first.
+    /// For each blob, the name of a public image that has it. One that some nodes hold only in part
+    /// goes first.
     pub fn names_of_blobs(
         &self,
         visibility: Visibility,

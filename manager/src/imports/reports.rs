@@ -1,4 +1,5 @@
-//! What nodes say about imported images: how many copies there are, and which entries they have from a manager. Pure.
+//! What nodes say about imported images: how many copies there are, and which entries they have
+//! from a manager. Pure.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -58,8 +59,8 @@ impl NodeReports {
         (now < *counted_at + COUNT_LIFETIME).then_some(*copies)
     }
 
-    /// What a recovery takes back in a cluster of so many `nodes`, and its entries. One mirror's word is not enough, since it
-    /// could forge an import.
+    /// What a recovery takes back in a cluster of so many `nodes`, and its entries. One mirror's
+    /// word is not enough, since it could forge an import.
     pub(super) fn recoverable(
         &self,
         lists: &ImportLists,

@@ -29,7 +29,8 @@ pub(super) async fn read(
     Ok(entries.await?.into_iter().flatten().collect())
 }
 
-/// Replaces the entries with the `stored` ids by those of `list`. Each `changed` image gets a line in the audit log.
+/// Replaces the entries with the `stored` ids by those of `list`. Each `changed` image gets a line
+/// in the audit log.
 pub(super) async fn write(
     database: &ManagerDatabase,
     list: &ImportList,

@@ -1,8 +1,9 @@
 //! The state machine of all unfinished jobs. Pure.
 //!
-//! The seeds resolve each image first, which fixes its digest. The mirrors begin as soon as one has, and get the pieces while
-//! they arrive. With a rate limit they wait for the seeds' whole download, since that limit does not slow what a seed reads for
-//! other nodes. If no seed can resolve the image, the mirrors try before the seeds retry: a seed that cannot reach the registry
+//! The seeds resolve each image first, which fixes its digest. The mirrors begin as soon as one
+//! has, and get the pieces while they arrive. With a rate limit they wait for the seeds' whole
+//! download, since that limit does not slow what a seed reads for other nodes. If no seed can
+//! resolve the image, the mirrors try before the seeds retry: a seed that cannot reach the registry
 //! can then get the image from them.
 //!
 //! A node receives its orders in the response to a keep-alive. An
@@ -12,11 +13,12 @@
 //! the node. Before the next manager starts anything new on the node, it reads what the others had
 //! stored when the node came to it.
 //!
-//! A keep-alive reads only its node's items. Events that concern a whole job come once a second, and index it again.
+//! A keep-alive reads only its node's items. Events that concern a whole job come once a second,
+//! and index it again.
 //!
-//! A node tries three times. It fails at once if the image or its platform is missing or its credentials are refused, and
-//! if all seeds fail like this, the mirrors do not try. A node that is away fails after 30 seconds; one that has left for
-//! good fails no job.
+//! A node tries three times. It fails at once if the image or its platform is missing or its
+//! credentials are refused, and if all seeds fail like this, the mirrors do not try. A node that is
+//! away fails after 30 seconds; one that has left for good fails no job.
 
 mod index;
 
@@ -406,7 +408,8 @@ impl BoardJob {
         started
     }
 
-    /// Fails those of these items that wait on a mirror for an image that has failed for good on all seeds.
+    /// Fails those of these items that wait on a mirror for an image that has failed for good on
+    /// all seeds.
     fn fail_where_seeds_failed(&mut self, positions: impl IntoIterator<Item = usize>) {
         let items = &mut self.job.items;
         for at in positions {

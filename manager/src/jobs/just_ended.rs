@@ -1,4 +1,5 @@
-//! The nodes on which jobs have just ended, and whose reports of those images may still be on their way. Pure.
+//! The nodes on which jobs have just ended, and whose reports of those images may still be on their
+//! way. Pure.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -6,7 +7,8 @@ use darner_api::jobs::{ItemState, Job, UnpackStage};
 use darner_proto::name::Repository;
 use darner_proto::oci::ImageName;
 
-/// A node lists containerd's folder every five seconds, and delays its report by up to two. The rest is for busy nodes.
+/// A node lists containerd's folder every five seconds, and delays its report by up to two. The
+/// rest is for busy nodes.
 const REPORT_DELAY_MS: u64 = 15_000;
 /// Further ones are left out.
 const MAX_REPOSITORIES: usize = 4096;

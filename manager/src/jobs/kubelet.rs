@@ -1,4 +1,5 @@
-//! What the Kubernetes controller needs of jobs and pins: on a Node, a pod makes the kubelet pull the image.
+//! What the Kubernetes controller needs of jobs and pins: on a Node, a pod makes the kubelet pull
+//! the image.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -112,7 +113,8 @@ impl Jobs {
         self.apply(BoardEvent::KubeletEnded(pull.clone(), outcome));
     }
 
-    /// Sets the labels of a Node object, for the selectors of jobs and pins; `None` if it was deleted.
+    /// Sets the labels of a Node object, for the selectors of jobs and pins; `None` if it was
+    /// deleted.
     pub fn set_node_labels(&self, node: &str, labels: Option<BTreeMap<String, String>>) {
         let mut known = self.shared.node_labels.lock();
         match labels {

@@ -1,7 +1,8 @@
 //! Pins: images and models that nodes should always have.
 //!
-//! A pin comes from the manager's settings or is a row in the database. Each manager carries out all pins for the nodes
-//! whose keep-alives it gets (`board`), shows the state of those nodes, and names the other nodes.
+//! A pin comes from the manager's settings or is a row in the database. Each manager carries out
+//! all pins for the nodes whose keep-alives it gets (`board`), shows the state of those nodes, and
+//! names the other nodes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

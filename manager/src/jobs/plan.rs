@@ -31,7 +31,8 @@ impl JobRequest {
         Self::with_targets(plan, plan.to.parse()?)
     }
 
-    /// Also takes names of nodes. Pins, schedules and webhooks do not: they outlive nodes, so a mistyped word would go unnoticed.
+    /// Also takes names of nodes. Pins, schedules and webhooks do not: they outlive nodes, so a
+    /// mistyped word would go unnoticed.
     ///
     /// # Errors
     /// A part of the plan is invalid.

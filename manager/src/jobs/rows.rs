@@ -26,7 +26,8 @@ type AuditedChange<'a> = (JobAuditEntry<'a>, fn(&mut Job));
 /// Adds a job. `request` is the hashed idempotency key of its request.
 ///
 /// # Errors
-/// The request has created a job already ([`DatabaseError::is_duplicate`]), or the database cannot be used.
+/// The request has created a job already ([`DatabaseError::is_duplicate`]), or the database cannot
+/// be used.
 pub(super) async fn create(
     database: &ManagerDatabase,
     job: &Job,

@@ -142,8 +142,8 @@ impl Schedules {
         poll_every(&self.database, POLL_INTERVAL, &shutdown, trouble, poll).await;
     }
 
-    /// Schedules become due only when a minute begins. So once none is due, the database is not read for the rest of
-    /// that minute.
+    /// Schedules become due only when a minute begins. So once none is due, the database is not
+    /// read for the rest of that minute.
     pub(super) async fn check(
         &self,
         now: i64,

@@ -1,6 +1,7 @@
 //! Has a node ask a registry what a tag resolves to now. The manager itself contacts no registry.
 //!
-//! One mirror and one seed are asked at a time, since either may be the only one with credentials or with a way to the registry.
+//! One mirror and one seed are asked at a time, since either may be the only one with credentials
+//! or with a way to the registry.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -172,7 +173,8 @@ impl TagCheck {
 }
 
 impl Jobs {
-    /// What the registry says that the tag of `image` means, in a request that begins after this call.
+    /// What the registry says that the tag of `image` means, in a request that begins after this
+    /// call.
     pub async fn check_tag(&self, image: ImageName) -> TagMeaning {
         let begun = self.shared.tag_checks.lock().begin(now_ms(), image);
         let why = match begun {

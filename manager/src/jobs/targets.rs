@@ -1,6 +1,7 @@
 //! The target nodes of a job.
 //!
-//! If no node has the labels, a command is refused, but a schedule or webhook still brings the image to the seeds.
+//! If no node has the labels, a command is refused, but a schedule or webhook still brings the
+//! image to the seeds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -35,7 +36,8 @@ impl TargetNodes {
         host.role == Role::Seed || (*self != Self::Seeds && self.matches(host, objects))
     }
 
-    /// Whether the host is named, or has all labels. Its own take precedence over those of its Node object.
+    /// Whether the host is named, or has all labels. Its own take precedence over those of its Node
+    /// object.
     pub(super) fn matches(&self, host: &Host, objects: &NodeObjectLabels) -> bool {
         let labels = match self {
             Self::Seeds | Self::Nodes => return true,

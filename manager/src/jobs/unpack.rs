@@ -1,5 +1,6 @@
-//! Unpacking: after the download, a node's container runtime pulls the image. The host's unpacker makes it do so, or
-//! else a pod. This module decides what the reports of both mean for an item of a job or a pin. Pure.
+//! Unpacking: after the download, a node's container runtime pulls the image. The host's unpacker
+//! makes it do so, or else a pod. This module decides what the reports of both mean for an item of
+//! a job or a pin. Pure.
 
 use darner_api::jobs::{ItemState, JobItem, UnpackStage};
 use darner_proto_reports::preheat::{OrderOutcome, OrderReport, OrderStage};
@@ -19,7 +20,8 @@ pub(super) enum WithoutUnpacker {
 }
 
 impl WithoutUnpacker {
-    /// Seeds take part in every job, mostly to serve mirrors. They must unpack only if they are all that it is for.
+    /// Seeds take part in every job, mostly to serve mirrors. They must unpack only if they are all
+    /// that it is for.
     pub(super) fn of(seed: bool, is_for_mirrors: bool, has_kubelets: bool) -> Self {
         if seed && is_for_mirrors {
             Self::Skip
@@ -38,7 +40,8 @@ pub(super) fn node_reported(
     report: OrderReport,
     without: WithoutUnpacker,
 ) {
-    // If the item is still waiting here, another manager gave the order and died before storing that.
+    // If the item is still waiting here, another manager gave the order and died before storing
+    // that.
     item.state = ItemState::Running;
     item.update(&report.progress);
     let stage = item.unpack.map(|_| report.progress.stage);

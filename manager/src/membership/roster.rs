@@ -1,8 +1,9 @@
 //! Which nodes the cluster should have. Every count of nodes comes from here.
 //!
-//! A mirror or seed that is no member any more still counts, until it is known to have left for good: an operator has
-//! removed or revoked it, it has said so itself, or Kubernetes no longer wants it. Time alone removes no node. Schedulers
-//! hold nothing and replace each other, so they count only while they are up.
+//! A mirror or seed that is no member any more still counts, until it is known to have left for
+//! good: an operator has removed or revoked it, it has said so itself, or Kubernetes no longer
+//! wants it. Time alone removes no node. Schedulers hold nothing and replace each other, so they
+//! count only while they are up.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use crate::sort;
 
 /// The time for a restart or a reboot, in which a node is away and not down.
 pub const RESTART_MS: u64 = 5 * 60_000;
-/// How long the record of a node that has left is kept, so that jobs and other managers learn of it.
+/// How long the record of a node that has left is kept, so that jobs and other managers learn of
+/// it.
 const LEFT_MS: u64 = 3_600_000;
 /// A revoked node may report for this long. One that reports later has joined again.
 const REVOCATION_SECONDS: u64 = 60;

@@ -1,5 +1,5 @@
-//! The members that send no reports to this manager. It knows neither their images nor their progress with pins and
-//! removals, and each response about those says so.
+//! The members that send no reports to this manager. It knows neither their images nor their
+//! progress with pins and removals, and each response about those says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,8 +46,9 @@ impl MembershipState {
         remote.map(|it| MemberKey::of(&it.record.host)).collect()
     }
 
-    /// The nodes that have arrived so recently that their first reports may be outstanding. With a shared database, a
-    /// restored node counts as another manager's until it registers here, which it does soon or not at all.
+    /// The nodes that have arrived so recently that their first reports may be outstanding. With a
+    /// shared database, a restored node counts as another manager's until it registers here, which
+    /// it does soon or not at all.
     pub fn new_nodes(&self) -> Vec<MemberKey> {
         let roles = NODE_ROLES.iter().filter_map(|role| self.members.get(role));
         let new = roles.flat_map(BTreeMap::values).filter(|it| {

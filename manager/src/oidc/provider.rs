@@ -1,6 +1,6 @@
 //! The client of the identity provider: its metadata (OpenID Connect Discovery 1.0), its signing
-//! keys, a token for a code (RFC 6749, with RFC 7636), and further claims of a user (UserInfo). Redirects are not followed, and the size
-//! of responses is limited.
+//! keys, a token for a code (RFC 6749, with RFC 7636), and further claims of a user (UserInfo).
+//! Redirects are not followed, and the size of responses is limited.
 
 use std::time::Duration;
 

@@ -122,7 +122,8 @@ fn signed(token: &str, keys: &JwkSet) -> Result<Value, TokenError> {
     let header = jsonwebtoken::decode_header(token).ok();
     let header = header.filter(|header| header.alg.family() != AlgorithmFamily::Hmac);
     let header = header.ok_or_else(|| header_error(token))?;
-    // The caller checks the claims: the library knows neither `azp`, `nonce` and `iat` nor the caller's clock.
+    // The caller checks the claims: the library knows neither `azp`, `nonce` and `iat` nor the
+    // caller's clock.
     let mut signature_only = Validation::new(header.alg);
     signature_only.required_spec_claims.clear();
     (signature_only.validate_exp, signature_only.validate_aud) = (false, false);
@@ -151,7 +152,8 @@ fn key_for(header: &Header, key: &Jwk) -> Option<DecodingKey> {
     (fits && key.family() == header.alg.family()).then_some(key)
 }
 
-/// Why the header of `token` is refused. The operator needs the name of the algorithm, which the library's error lacks.
+/// Why the header of `token` is refused. The operator needs the name of the algorithm, which the
+/// library's error lacks.
 fn header_error(token: &str) -> TokenError {
     let name = || {
         let (header, _) = token.rsplit_once('.')?.0.split_once('.')?;
@@ -172,8 +174,8 @@ impl IdTokenClaims {
         self.0.get(name).is_some_and(|claim| !claim.is_null())
     }
 
-    /// Adds the claims that the token lacks from the UserInfo endpoint. That one is not signed, so it must be
-    /// about the same user (OpenID Connect Core 1.0, section 5.3.4).
+    /// Adds the claims that the token lacks from the UserInfo endpoint. That one is not signed, so
+    /// it must be about the same user (OpenID Connect Core 1.0, section 5.3.4).
     pub(super) fn complete(&mut self, more: Value) -> Result<(), TokenError> {
         if more["sub"].as_str() != self.text("sub") {
             return Err(TokenError::OtherUser);

@@ -1,8 +1,9 @@
-//! Hides private names from viewers in what operators have written: jobs, pins, schedules, webhooks and blocks.
+//! Hides private names from viewers in what operators have written: jobs, pins, schedules, webhooks
+//! and blocks.
 //!
-//! The manager learns that an image is public only from a node that holds it. So a viewer sees the names that the list of
-//! images shows too, and [`HIDDEN`] in place of any other. URLs of files are always hidden, as on a node's disk. An error
-//! is hidden with its name, since it may quote that.
+//! The manager learns that an image is public only from a node that holds it. So a viewer sees the
+//! names that the list of images shows too, and [`HIDDEN`] in place of any other. URLs of files are
+//! always hidden, as on a node's disk. An error is hidden with its name, since it may quote that.
 
 use darner_api::clusters::StoredCluster;
 use darner_api::jobs::{ItemState, Job, JobItem, JobSummary};
@@ -134,7 +135,8 @@ fn conceal_images(
     let mut has_hidden = false;
     for (at, image) in images.iter_mut().enumerate() {
         let digest = digests.get_mut(at).filter(|digest| digest.is_some());
-        // One tag can show anonymous clients another image than an account, so the digest decides if it is known.
+        // One tag can show anonymous clients another image than an account, so the digest decides
+        // if it is known.
         let is_public = image.parse().is_ok_and(|name: ImageName| match &digest {
             Some(Some(digest)) => has_digest(&name.repository, digest),
             _ => catalog.is_public(&name.repository, Some(&name.reference)),

@@ -1,7 +1,7 @@
 //! What an operator should know first: whether the cluster is well, and if not, why and what to do.
 //!
-//! The `kind` of the metric `darner_manager_problem` is `no_node`, `node_down`, `no_scheduler`, `process_degraded`, `registry_fails`,
-//! `registry_limits`, `unknown_imports` or `database_fails`.
+//! The `kind` of the metric `darner_manager_problem` is `no_node`, `node_down`, `no_scheduler`,
+//! `process_degraded`, `registry_fails`, `registry_limits`, `unknown_imports` or `database_fails`.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -107,7 +107,8 @@ impl NodeCount {
     }
 }
 
-/// Everything that an operator should know, the worst first. `has_read_failed` says that the caller has just failed to read the database.
+/// Everything that an operator should know, the worst first. `has_read_failed` says that the caller
+/// has just failed to read the database.
 pub(crate) fn problems(api: &Api, visibility: Visibility, has_read_failed: bool) -> Vec<Finding> {
     let facts = api
         .members
@@ -190,7 +191,8 @@ pub(crate) fn problems(api: &Api, visibility: Visibility, has_read_failed: bool)
     problems
 }
 
-/// Whether mirrors stand in for missing schedulers, as far as the nodes' reports to this manager tell.
+/// Whether mirrors stand in for missing schedulers, as far as the nodes' reports to this manager
+/// tell.
 fn has_gossip(api: &Api, facts: &HealthFacts) -> bool {
     if facts.schedulers > 0 && facts.unscheduled.is_empty() {
         return false;

@@ -3,8 +3,9 @@
 //! Viewers see only public images. Private ones, from repositories that need a login, are shown to
 //! operators and administrators; for others they do not exist.
 //!
-//! After a restart of the manager or of a node, the catalog lacks that node's images for some seconds. A script would take
-//! that for the truth, so a request waits for the reports, and fails with 503 if they do not come.
+//! After a restart of the manager or of a node, the catalog lacks that node's images for some
+//! seconds. A script would take that for the truth, so a request waits for the reports, and fails
+//! with 503 if they do not come.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Imported images. An import decides what a tag resolves to on every node, so only administrators make one.
+//! Imported images. An import decides what a tag resolves to on every node, so only administrators
+//! make one.
 
 use axum::body::{Body, to_bytes};
 use axum::http::StatusCode;

@@ -1,8 +1,8 @@
 //! Live updates as server-sent events.
 //!
 //! Events carry the current state, not changes. A stream sends it at the start and whenever it has
-//! changed, so a client that reconnects has missed nothing. Every stream ends after [`MAX_STREAM_DURATION`] at the
-//! latest.
+//! changed, so a client that reconnects has missed nothing. Every stream ends after
+//! [`MAX_STREAM_DURATION`] at the latest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +30,9 @@ const RETRY: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The event with the main part of a console's page.
 pub const PAGE_EVENT: &str = "main";
-/// Scripts do not see comments, which also go on while the state cannot be read. So a page that has not changed for this long
-/// gets the event `unchanged`. `console.js` warns after three such intervals.
+/// Scripts do not see comments, which also go on while the state cannot be read. So a page that has
+/// not changed for this long gets the event `unchanged`. `console.js` warns after three such
+/// intervals.
 const UNCHANGED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The open streams. Clones share the limit.
@@ -75,8 +76,8 @@ impl EventStreams {
         }
     }
 
-    /// Responds with a stream of what `read_state` returns. If the first call fails, so does the request;
-    /// a later failure ends the stream.
+    /// Responds with a stream of what `read_state` returns. If the first call fails, so does the
+    /// request; a later failure ends the stream.
     pub fn follow<F>(
         &self,
         mut read_state: impl FnMut() -> F + Send + 'static,

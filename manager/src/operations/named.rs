@@ -1,4 +1,5 @@
-//! What clusters, schedules, webhooks and accounts have in common: people name them, and change a version of them.
+//! What clusters, schedules, webhooks and accounts have in common: people name them, and change a
+//! version of them.
 
 use axum::http::StatusCode;
 use darner_api::name::Name;

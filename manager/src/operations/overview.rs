@@ -1,4 +1,5 @@
-//! An overview of the cluster, and its registries and nodes: their present state from the nodes' counters, and the last week's traffic.
+//! An overview of the cluster, and its registries and nodes: their present state from the nodes'
+//! counters, and the last week's traffic.
 
 use axum::response::Response;
 use darner_api::members::MemberInfo;

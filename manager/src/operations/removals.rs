@@ -45,7 +45,8 @@ pub async fn remove(api: &Api, caller: Operator, digest: String) -> Result<Shown
         wait_for_reports(api).await?;
     }
     let name = name(&find().ok_or_else(absent)?);
-    // The caller may mean a cached image with the same digest, and an import cannot be fetched again.
+    // The caller may mean a cached image with the same digest, and an import cannot be fetched
+    // again.
     let imported = some_names(
         api.imports
             .lists()

@@ -40,8 +40,8 @@ pub fn check_role(caller: &ApiCaller, needs: UserRole) -> Result<(), Problem> {
     Err(Problem::forbidden(why))
 }
 
-/// Reads the role from an operation's signature. With it, a route refuses a caller before it parses the request, and a
-/// page hides a button.
+/// Reads the role from an operation's signature. With it, a route refuses a caller before it parses
+/// the request, and a page hides a button.
 pub const fn role_of<Arguments, O: Operation<Arguments>>(_: O) -> UserRole {
     O::ROLE
 }

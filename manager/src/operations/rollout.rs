@@ -1,7 +1,8 @@
 //! The rollout of an image. For a viewer, a private image is on no node.
 //!
-//! A node reports the end of a preheat at once, and its images some seconds later. In between, the response waits for those
-//! reports. The job itself is no evidence, since the node may have evicted the image meanwhile.
+//! A node reports the end of a preheat at once, and its images some seconds later. In between, the
+//! response waits for those reports. The job itself is no evidence, since the node may have evicted
+//! the image meanwhile.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -153,7 +154,8 @@ pub async fn answer(
         }
         rollout
     };
-    // The records cost a search of the database, and change nothing for a node that holds the image.
+    // The records cost a search of the database, and change nothing for a node that holds the
+    // image.
     let mut rollout = rollout_with(&[]);
     if rollout.complete < rollout.nodes {
         let mut pulls = api.pulls.running(visibility).await?;

@@ -1,4 +1,5 @@
-//! What fills each node's disk, in the database. Rows expire; a node that is still there is then asked for a new one.
+//! What fills each node's disk, in the database. Rows expire; a node that is still there is then
+//! asked for a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

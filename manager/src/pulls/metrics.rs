@@ -1,5 +1,5 @@
-//! Metrics of what nodes report. Each report counts at one manager, so their sum is the cluster's. No label has a name
-//! that a client chooses.
+//! Metrics of what nodes report. Each report counts at one manager, so their sum is the cluster's.
+//! No label has a name that a client chooses.
 
 use std::time::Duration;
 

@@ -32,7 +32,8 @@ impl SizedPull {
     }
 }
 
-/// A client does not say which layers it lacks. Runtimes request the lowest one first, so they have those below it.
+/// A client does not say which layers it lacks. Runtimes request the lowest one first, so they have
+/// those below it.
 fn expected_bytes(record: &PullRecord, blobs: &[HeldImageBlob]) -> u64 {
     let is_requested =
         |blob: &HeldImageBlob| record.layers.iter().any(|it| it.digest == blob.digest);

@@ -1,6 +1,7 @@
 //! Records of pulls in the database.
 //!
-//! Each outcome belongs to a ring of a fixed number of bytes, so a flood of checks or refusals pushes out no real pull.
+//! Each outcome belongs to a ring of a fixed number of bytes, so a flood of checks or refusals
+//! pushes out no real pull.
 //!
 //! The ignored test `size_of_a_full_database` measures the disk space that this takes.
 
@@ -45,7 +46,8 @@ const RINGS: [(&str, &[PullOutcome], u64); 4] = [
 /// A row's numbers and its entries in the indexes.
 const ROW_OVERHEAD: usize = 200;
 pub(super) const RETENTION_MS: u64 = 30 * DAY_HOURS * HOUR_MS;
-/// A node repeats its running pulls every few seconds. One that it has not repeated for this long was interrupted.
+/// A node repeats its running pulls every few seconds. One that it has not repeated for this long
+/// was interrupted.
 pub(super) const RUNNING_EXPIRY_MS: u64 = 30_000;
 
 /// Records that are compared with one batch of the kubelets' events.
@@ -64,7 +66,8 @@ const UPSERT: &str = "INSERT INTO pull
 /// Records by their key in the table.
 pub(super) type NewRecords<'a> = BTreeMap<(PullId, &'a HostId), &'a PullRecord>;
 
-/// Makes the writers of other managers wait for this transaction, so that they cannot deadlock with it.
+/// Makes the writers of other managers wait for this transaction, so that they cannot deadlock with
+/// it.
 pub(super) async fn lock(tx: &mut AnyConnection) -> Result<(), sqlx::Error> {
     let sql = "UPDATE pull_ring SET written = written WHERE ring = 'served'";
     fetch(tx, sql, Vec::new()).await.map(drop)

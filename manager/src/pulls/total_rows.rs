@@ -1,13 +1,13 @@
 //! Totals in the database: one row for each name in each hour, and one in each day.
 //!
-//! Their number does not depend on the number of nodes. Beyond a limit of names, the smallest rows of an hour or day are
-//! merged into one without a name, so the sums stay exact.
+//! Their number does not depend on the number of nodes. Beyond a limit of names, the smallest rows
+//! of an hour or day are merged into one without a name, so the sums stay exact.
 //!
-//! A row of traffic with preheats has a second row of the kind [`PREHEAT`]. Its `served_bytes` reached nodes, and its
-//! `upstream_bytes` are a part of the first row's.
+//! A row of traffic with preheats has a second row of the kind [`PREHEAT`]. Its `served_bytes`
+//! reached nodes, and its `upstream_bytes` are a part of the first row's.
 //!
-//! A period is widened to whole hours, and beyond eight days to whole days. Manifests and bypassed pulls are not part of
-//! the saving.
+//! A period is widened to whole hours, and beyond eight days to whole days. Manifests and bypassed
+//! pulls are not part of the saving.
 
 use darner_api::pulls::query::{
     DAILY_RETENTION_HOURS, DAY_HOURS, HOURLY_RETENTION_HOURS, TotalsPeriod,
@@ -180,7 +180,8 @@ pub(super) async fn expire(tx: &mut AnyConnection, now_ms: u64) -> Result<(), sq
     Ok(())
 }
 
-/// The sums of the `limit` names that saved most. A name is private if it was so in any part of the period.
+/// The sums of the `limit` names that saved most. A name is private if it was so in any part of the
+/// period.
 pub(super) async fn by_name(
     connection: &mut AnyConnection,
     kind: TotalKind,

@@ -1,8 +1,9 @@
 //! The last week's traffic by registry and by node, in the database.
 //!
-//! Bytes to clients and from registries come from the same totals as the savings, in the same transaction. Requests, errors
-//! and uploads come from the nodes' [counters](crate::figures). The rows of all registries add up to the cluster's traffic.
-//! There are thousands of nodes, so their rows cover a day each.
+//! Bytes to clients and from registries come from the same totals as the savings, in the same
+//! transaction. Requests, errors and uploads come from the nodes' [counters](crate::figures). The
+//! rows of all registries add up to the cluster's traffic. There are thousands of nodes, so their
+//! rows cover a day each.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -53,7 +54,8 @@ pub struct TrafficCounts {
     pub(crate) upstream_errors: u64,
 }
 
-/// Traffic that is not stored yet, by node, hour and registry. The registry is empty for counts that belong to none.
+/// Traffic that is not stored yet, by node, hour and registry. The registry is empty for counts
+/// that belong to none.
 #[derive(Debug, Default)]
 pub(crate) struct NewTraffic(BTreeMap<(MemberKey, u64, String), TrafficCounts>);
 

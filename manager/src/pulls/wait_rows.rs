@@ -110,7 +110,8 @@ pub(super) async fn latest(
     Ok(rows.iter().filter_map(sample).collect())
 }
 
-/// `None` if the row's columns are null. Viewers get no names of pods, which tell as much as those of private images.
+/// `None` if the row's columns are null. Viewers get no names of pods, which tell as much as those
+/// of private images.
 pub(super) fn parse(row: &AnyRow, visibility: Visibility) -> Option<PodWait> {
     let name = |column: &str| match visibility {
         Visibility::All => row.try_get(column).ok(),

@@ -1,4 +1,5 @@
-//! Stores the waits of pods. Every manager sees every event, and the database lets one of them count it.
+//! Stores the waits of pods. Every manager sees every event, and the database lets one of them
+//! count it.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::RangeInclusive;
@@ -15,7 +16,8 @@ use super::record_rows::{self, MAX_RECORD_BYTES, NewRecords};
 use super::{total_rows, wait_rows};
 use crate::database::{DatabaseError, ManagerDatabase};
 
-/// For each node and hour. No record confirms these pulls, so forged events could otherwise displace the real ones.
+/// For each node and hour. No record confirms these pulls, so forged events could otherwise
+/// displace the real ones.
 const MAX_EARLY_PULLS: i64 = 100;
 const EXPIRY_INTERVAL_MS: u64 = 60_000;
 

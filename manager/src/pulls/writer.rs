@@ -29,7 +29,8 @@ pub const MAX_QUEUED_BYTES: usize = 8 << 20;
 const _: () = assert!(MAX_QUEUED_BYTES >= MAX_REPORT);
 /// A smaller report counts as this large.
 const MIN_REPORT_BYTES: usize = 1 << 10;
-/// A batch ends with the report that reaches this size, so that other writers do not time out behind it.
+/// A batch ends with the report that reaches this size, so that other writers do not time out
+/// behind it.
 const BATCH_BYTES: usize = 512 << 10;
 /// Between batches. Writers that wait for SQLite's lock retry every 100 ms.
 const PAUSE: Duration = Duration::from_millis(110);
@@ -68,8 +69,8 @@ pub struct PullReportWriter {
 }
 
 impl PullReportQueue {
-    /// Waits until a report of `bytes` on the wire is stored, and returns whether the manager lacks the node's disk.
-    /// `None` if the node must repeat the report.
+    /// Waits until a report of `bytes` on the wire is stored, and returns whether the manager lacks
+    /// the node's disk. `None` if the node must repeat the report.
     pub(crate) async fn submit(&self, report: MemberReport, bytes: usize) -> Option<bool> {
         let stored = match self.enqueue(report, bytes) {
             Some(reply) => reply.await.ok(),
@@ -162,7 +163,8 @@ impl PullReportWriter {
         (reports, replies)
     }
 
-    /// Stores the reports that are new, and what the counters have gained. Returns for each report whether the database lacks its node's disk.
+    /// Stores the reports that are new, and what the counters have gained. Returns for each report
+    /// whether the database lacks its node's disk.
     pub async fn store(
         &mut self,
         reports: &[MemberReport],
@@ -201,7 +203,8 @@ impl PullReportWriter {
     }
 }
 
-/// The latest report of each process. An earlier one is a repetition: its node has had a reply to it.
+/// The latest report of each process. An earlier one is a repetition: its node has had a reply to
+/// it.
 fn latest_with_content(reports: &[MemberReport]) -> BTreeMap<String, &MemberReport> {
     let mut latest = BTreeMap::new();
     for entry @ (key, report) in reports {

@@ -13,7 +13,8 @@ use crate::database::{DatabaseError, ManagerDatabase};
 /// log.
 ///
 /// # Errors
-/// Another manager has taken the number ([`DatabaseError::is_duplicate`]), or the database cannot be used.
+/// Another manager has taken the number ([`DatabaseError::is_duplicate`]), or the database cannot
+/// be used.
 pub(super) async fn add(
     database: &ManagerDatabase,
     request: &RemovalRequest,

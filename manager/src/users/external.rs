@@ -4,7 +4,8 @@
 //! alone: a login is refused if the name belongs to a local account or another user. It has no
 //! password here.
 //!
-//! Each login sets the role, for at most 12 hours. A user without a listed group is refused, and loses sessions and tokens.
+//! Each login sets the role, for at most 12 hours. A user without a listed group is refused, and
+//! loses sessions and tokens.
 
 use darner_api::name::Name;
 use darner_api::users::UserRole;

@@ -48,7 +48,8 @@ pub async fn create_first_admin(
 /// Replaces the password of an account, and ends its sessions.
 ///
 /// # Errors
-/// The account is missing or belongs to an identity provider, the password is too short, or the database fails.
+/// The account is missing or belongs to an identity provider, the password is too short, or the
+/// database fails.
 pub async fn reset_password(
     database: &ManagerDatabase,
     actor: &str,

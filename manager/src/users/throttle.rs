@@ -1,9 +1,9 @@
 //! Rate limit on password guesses: after a few failures for a name, each further failure doubles
 //! the wait before the next try. Pure.
 //!
-//! The limit is per name and client address, so that a client cannot lock an account's owner out from
-//! another address. It is not per address alone, as all clients behind a proxy share one. Unknown
-//! names are limited too; otherwise the difference would reveal which accounts exist.
+//! The limit is per name and client address, so that a client cannot lock an account's owner out
+//! from another address. It is not per address alone, as all clients behind a proxy share one.
+//! Unknown names are limited too; otherwise the difference would reveal which accounts exist.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,10 +1,13 @@
-//! Bandwidth limits: one [`BandwidthLimit`] for each direction, shared by all transfers of the node.
+//! Bandwidth limits: one [`BandwidthLimit`] for each direction, shared by all transfers of the
+//! node.
 //!
-//! A limit is a schedule of when the next byte is due. A transfer reserves a time slot and waits for it, so transfers
-//! are served in order. Each reserves a little at a time, so all get equal shares. A throttled transfer does not read
-//! from its socket, so the sender slows down too and nothing is buffered here.
+//! A limit is a schedule of when the next byte is due. A transfer reserves a time slot and waits
+//! for it, so transfers are served in order. Each reserves a little at a time, so all get equal
+//! shares. A throttled transfer does not read from its socket, so the sender slows down too and
+//! nothing is buffered here.
 //!
-//! When a limit is saturated, background transfers yield to those that clients wait for: see [`SharedPriority`].
+//! When a limit is saturated, background transfers yield to those that clients wait for: see
+//! [`SharedPriority`].
 //!
 //! When a limit changes, waiting transfers reserve new slots at the new rate.
 
@@ -232,7 +235,8 @@ impl BandwidthLimit {
         }
     }
 
-    /// Whether the limit is what a transfer of `bytes` will wait for: it has a backlog, or stretches the transfer itself.
+    /// Whether the limit is what a transfer of `bytes` will wait for: it has a backlog, or
+    /// stretches the transfer itself.
     pub fn delays(&self, bytes: u64) -> bool {
         const NOTICEABLE: Duration = Duration::from_millis(250);
         let (shared, rate) = (&self.shared, self.shared.rate());
@@ -266,8 +270,8 @@ impl BandwidthLimitState {
         self.schedule.lock()
     }
 
-    /// Waits until the time that `find` computes from the schedule, the current time and the duration of `bytes`. Calls
-    /// `find` again if the rate changes meanwhile.
+    /// Waits until the time that `find` computes from the schedule, the current time and the
+    /// duration of `bytes`. Calls `find` again if the rate changes meanwhile.
     async fn wait(
         &self,
         bytes: u64,
@@ -303,7 +307,8 @@ fn cost(bytes: u64, rate: u64) -> Duration {
 }
 
 impl BandwidthSchedule {
-    /// Reserves a slot of length `cost` and returns its start. `awaited` is whether a client waits for the transfer.
+    /// Reserves a slot of length `cost` and returns its start. `awaited` is whether a client waits
+    /// for the transfer.
     fn take(&mut self, now: Duration, cost: Duration, awaited: bool) -> Duration {
         let due = self.free_at.max(now.saturating_sub(BURST_ALLOWANCE));
         self.free_at = due.saturating_add(cost);
@@ -313,7 +318,8 @@ impl BandwidthSchedule {
         due
     }
 
-    /// When a background transfer may start while awaited ones are throttled; `None` if it need not wait.
+    /// When a background transfer may start while awaited ones are throttled; `None` if it need not
+    /// wait.
     fn background_start(&mut self, now: Duration, cost: Duration) -> Option<Duration> {
         if now >= self.saturated_until {
             return None;

@@ -1,10 +1,13 @@
 //! Bounded caches whose entries expire.
 //!
-//! - An empty cache takes some 60 KB for its queues. A node knows a dozen registries and usually needs two or three,
-//!   so caches are created at their first insert. Most hold failures, and a look-up in a missing cache costs nothing.
-//! - moka is compiled once for each pair of key and value types, which for all caches would be two fifths of the mirror's
-//!   code and build time. So they share one pair of boxed types, and [`LazyCache`] restores the real ones.
-//! - moka's clock cannot be paused. So each entry knows its own lifetime by tokio's clock, and moka's expiry only frees memory.
+//! - An empty cache takes some 60 KB for its queues. A node knows a dozen registries and usually
+//!   needs two or three, so caches are created at their first insert. Most hold failures, and a
+//!   look-up in a missing cache costs nothing.
+//! - moka is compiled once for each pair of key and value types, which for all caches would be two
+//!   fifths of the mirror's code and build time. So they share one pair of boxed types, and
+//!   [`LazyCache`] restores the real ones.
+//! - moka's clock cannot be paused. So each entry knows its own lifetime by tokio's clock, and
+//!   moka's expiry only frees memory.
 
 mod key;
 
@@ -63,7 +66,8 @@ where
         Self::new(capacity, EntryLifetime::ByValue(time_to_live), |it| it)
     }
 
-    /// Entries whose sizes add up to at most `max_bytes`. Without a `time_to_live` they stay until they are evicted.
+    /// Entries whose sizes add up to at most `max_bytes`. Without a `time_to_live` they stay until
+    /// they are evicted.
     pub fn sized(
         max_bytes: u64,
         size: fn(&K, &V) -> usize,
@@ -75,8 +79,8 @@ where
         })
     }
 
-    /// The most recently used entries whose sizes add up to at most `max_bytes`. Unlike the others, this cache admits a new
-    /// entry when it is full of popular ones.
+    /// The most recently used entries whose sizes add up to at most `max_bytes`. Unlike the others,
+    /// this cache admits a new entry when it is full of popular ones.
     pub fn recently_used(max_bytes: u64, size: fn(&V) -> usize, max_idle: Duration) -> Self {
         Self::new(max_bytes, EntryLifetime::AfterUse(max_idle), move |cache| {
             let cache = cache.weigher(move |_, entry| weight(size(unbox(&entry.value))));
@@ -164,8 +168,8 @@ where
         let _ = self.entries.invalidate_entries_if(matches);
     }
 
-    /// The cached value, or else the result of `fetch`. Concurrent callers with the same key share one `fetch`, and
-    /// its error. Errors are not cached.
+    /// The cached value, or else the result of `fetch`. Concurrent callers with the same key share
+    /// one `fetch`, and its error. Errors are not cached.
     pub async fn try_get_with<E: Send + Sync + 'static>(
         &self,
         key: K,
@@ -182,7 +186,8 @@ where
         Ok(self.use_value(&entry))
     }
 
-    /// The cached value, or a new one if there is none or it is outdated. Concurrent callers get the same value.
+    /// The cached value, or a new one if there is none or it is outdated. Concurrent callers get
+    /// the same value.
     pub async fn get_or_replace(
         &self,
         key: K,

@@ -1,5 +1,5 @@
-//! The limits that all parts of the mirror share: on [`bandwidth`], on each [`cache`], and the fixed ones below, which users
-//! can run into. `docs/reference/limits.md` is generated from those.
+//! The limits that all parts of the mirror share: on [`bandwidth`], on each [`cache`], and the
+//! fixed ones below, which users can run into. `docs/reference/limits.md` is generated from those.
 
 pub mod bandwidth;
 pub mod cache;
@@ -12,11 +12,14 @@ pub mod requests {
     pub const MAX_HEADERS: usize = 64;
     /// Podman's partial pulls name a thousand ranges in one header of some 24 KiB, beside a token.
     pub const MAX_HEAD_BYTES: usize = 64 << 10;
-    /// The largest logins, keys of Google's service accounts, have 3 KiB. The token that contains one must fit into a header.
+    /// The largest logins, keys of Google's service accounts, have 3 KiB. The token that contains
+    /// one must fit into a header.
     pub const MAX_LOGIN_FORM: usize = 24 << 10;
-    /// Ranges in one response; requests for more get the whole content. Podman asks for up to 1,024.
+    /// Ranges in one response; requests for more get the whole content. Podman asks for up to
+    /// 1,024.
     pub const MAX_PARTS: usize = 2048;
-    /// Requests that may wait. Beyond this number, clients are served sooner by the registry itself.
+    /// Requests that may wait. Beyond this number, clients are served sooner by the registry
+    /// itself.
     pub const MAX_QUEUED: usize = 4096;
 }
 
@@ -25,7 +28,8 @@ pub mod connections {
     /// More than the runtimes of any node open: next to 8,192 idle connections there is room for
     /// all others. Each takes about 32 KB.
     pub const CLIENTS: usize = 10_240;
-    /// A peer has a connection for each request for pieces. With HTTP/1.1 it has one for each availability stream too.
+    /// A peer has a connection for each request for pieces. With HTTP/1.1 it has one for each
+    /// availability stream too.
     pub const PEERS: usize = 8192;
     /// More than the programs of one machine open.
     pub const PROXY: usize = 2048;
@@ -46,19 +50,25 @@ pub mod records {
 
 /// Responses of registries and their token services.
 pub mod upstream {
-    /// A blob up to this size is read with one request, and has connection slots and memory that larger ones cannot take.
+    /// A blob up to this size is read with one request, and has connection slots and memory that
+    /// larger ones cannot take.
     pub const SMALL_BLOB: u64 = 16 << 20;
-    /// Ranges of large blobs that a node reads from one host at once. At 75 MB/s each, they fill 25 Gbit/s.
+    /// Ranges of large blobs that a node reads from one host at once. At 75 MB/s each, they fill 25
+    /// Gbit/s.
     pub const MAX_PARALLEL_READS: usize = 40;
     /// As many as Go's clients follow.
     pub const MAX_REDIRECTS: usize = 10;
-    /// Go's clients take ten times as much: registries behind other programs send policies of some kilobytes.
+    /// Go's clients take ten times as much: registries behind other programs send policies of some
+    /// kilobytes.
     pub const MAX_HEADERS: usize = 1000;
-    /// The same limit as in the containers library. Tokens can be large: they list all groups of their user.
+    /// The same limit as in the containers library. Tokens can be large: they list all groups of
+    /// their user.
     pub const MAX_REPLY: usize = 1 << 20;
-    /// Hosts without an entry of their own that metrics and reports name. They share a keep-alive with the configured ones.
+    /// Hosts without an entry of their own that metrics and reports name. They share a keep-alive
+    /// with the configured ones.
     pub const MAX_NAMED_HOSTS: usize = 16;
-    /// Names of held images that a node renews in one hourly round. A node rarely has more than a few hundred images.
+    /// Names of held images that a node renews in one hourly round. A node rarely has more than a
+    /// few hundred images.
     pub const MAX_RENEWALS_PER_ROUND: usize = 1000;
 }
 
@@ -95,11 +105,13 @@ pub mod relay {
     /// The layers of a base. Docker allows an image 127.
     pub const MAX_BASES: usize = 128;
     pub const MAX_BASE_BYTES: u64 = MAX_LAYER;
-    /// How long a site waits for a segment of a small layer. Some runtimes cancel a pull after a minute without progress.
+    /// How long a site waits for a segment of a small layer. Some runtimes cancel a pull after a
+    /// minute without progress.
     pub const MIN_PATCH_WAIT: Duration = Duration::from_secs(45);
     /// The same for gigabytes. containerd waits five minutes.
     pub const MAX_PATCH_WAIT: Duration = Duration::from_secs(180);
-    /// How long a site retries a relay that fails while the registry answers. That outlasts a restart.
+    /// How long a site retries a relay that fails while the registry answers. That outlasts a
+    /// restart.
     pub const FAILING_FOR: Duration = Duration::from_secs(30);
     pub const MAX_PATCH: u64 = 512 << 20;
     /// Each patch is an open file.

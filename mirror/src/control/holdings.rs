@@ -1,5 +1,6 @@
-//! Reports to the manager which images this node holds, and which of their blobs, by scanning the stores' records after
-//! each change. [`darner_service_directory::holdings`] decides what to send and when.
+//! Reports to the manager which images this node holds, and which of their blobs, by scanning the
+//! stores' records after each change. [`darner_service_directory::holdings`] decides what to send
+//! and when.
 
 mod disk;
 #[cfg(test)]
@@ -220,7 +221,8 @@ fn scan_stores(
     for (rank, repository) in as_records(imports).enumerate() {
         found.extend(scan.images_of(store, (rank, &repository), false));
     }
-    // Not all may fit. The newest image of each repository comes first, so that no large repository displaces a new pull.
+    // Not all may fit. The newest image of each repository comes first, so that no large repository
+    // displaces a new pull.
     found.sort_by_key(|image| image.rank);
     for image in found {
         scan.add(image);
@@ -239,7 +241,8 @@ struct HeldImagesScan {
 
 /// An image under one repository's name.
 struct FoundImage<'a> {
-    /// Its position in the repository, and the repository's in its store. The most recent have the lowest.
+    /// Its position in the repository, and the repository's in its store. The most recent have the
+    /// lowest.
     rank: (usize, usize),
     store: &'a ContentStore,
     key: ImageKey,

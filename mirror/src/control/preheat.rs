@@ -3,13 +3,14 @@
 //!
 //! Private images are read with the node's own credentials, see `Caller::operator`.
 //!
-//! When an order is withdrawn, its downloads end, except those that a client or another order waits for.
-//! An order for an image is done when the store holds its manifest and all of its blobs, checked by digest; one for
-//! a file, when the store holds the version that its host had when the order began.
-//! An order that unpacks then hands the image to the host's unpacker.
+//! When an order is withdrawn, its downloads end, except those that a client or another order waits
+//! for. An order for an image is done when the store holds its manifest and all of its blobs,
+//! checked by digest; one for a file, when the store holds the version that its host had when the
+//! order began. An order that unpacks then hands the image to the host's unpacker.
 //!
-//! The signature in a file's URL must be valid until the last node has begun. The store protects pinned images only after
-//! this node has reached the manager, and private ones only if it has credentials.
+//! The signature in a file's URL must be valid until the last node has begun. The store protects
+//! pinned images only after this node has reached the manager, and private ones only if it has
+//! credentials.
 
 mod failure;
 mod pins;

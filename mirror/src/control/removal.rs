@@ -1,8 +1,8 @@
-//! Carries out the manager's removal orders: an image with the blobs that no other image here needs, or a single
-//! content. Only content that was held at the time of the order is removed.
+//! Carries out the manager's removal orders: an image with the blobs that no other image here
+//! needs, or a single content. Only content that was held at the time of the order is removed.
 //!
-//! Tags that point to it are forgotten too, so that upstream is asked again. Downloads in progress are not affected:
-//! they are newer than the order.
+//! Tags that point to it are forgotten too, so that upstream is asked again. Downloads in progress
+//! are not affected: they are newer than the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -158,7 +158,8 @@ fn plan(store: &ContentStore, key: &Digest) -> Result<RemovalPlan, StoreError> {
     Ok(with_records(&repositories, to_remove, &blobs))
 }
 
-/// Every manifest that is held. Fails if one cannot be read, since it may need the blobs to be removed.
+/// Every manifest that is held. Fails if one cannot be read, since it may need the blobs to be
+/// removed.
 fn manifests(
     store: &ContentStore,
     repositories: &[RepositoryRecords],

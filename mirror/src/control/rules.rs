@@ -3,7 +3,8 @@
 //! The node's own settings take precedence. A change affects requests and downloads that start
 //! later. A registry that cannot be set up is skipped and logged.
 //!
-//! Seeds keep the rules' passwords only in memory, so a seed that starts while the manager is down lacks them.
+//! Seeds keep the rules' passwords only in memory, so a seed that starts while the manager is down
+//! lacks them.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! Serves the settings that this mirror runs with, and its view of a registry, for `darner doctor` and `darner setup`.
+//! Serves the settings that this mirror runs with, and its view of a registry, for `darner doctor`
+//! and `darner setup`.
 //!
-//! Programs on this machine may ask. A check uses the operator's credentials only for a request with the token in the data
-//! directory, since it shows which private images exist.
+//! Programs on this machine may ask. A check uses the operator's credentials only for a request
+//! with the token in the data directory, since it shows which private images exist.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -33,7 +34,8 @@ use url::form_urlencoded;
 
 /// Returns a [`MirrorDescription`].
 pub const DESCRIPTION_PATH: &str = "/darner/settings";
-/// Returns the check of the image in the parameters `ns`, `repository` and `reference`, or `null` if the mirror does not serve its registry.
+/// Returns the check of the image in the parameters `ns`, `repository` and `reference`, or `null`
+/// if the mirror does not serve its registry.
 pub const CHECK_PATH: &str = "/darner/check";
 /// Tries the mirror's relay, and returns a [`RelayCheck`].
 pub const RELAY_CHECK_PATH: &str = "/darner/check-relay";

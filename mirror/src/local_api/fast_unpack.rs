@@ -1,8 +1,10 @@
-//! Delays the end of an image's config while `darner fast-unpack` unpacks the image's layers for containerd.
+//! Delays the end of an image's config while `darner fast-unpack` unpacks the image's layers for
+//! containerd.
 //!
-//! `Accept` only tells which requests are worth offering: that process asks containerd whether it is pulling the image. Each
-//! layer that it wants goes through the registry front end as a request with the client's own headers, so access checks,
-//! limits and records are those of an ordinary pull. Whatever fails, the client then gets the rest of its config.
+//! `Accept` only tells which requests are worth offering: that process asks containerd whether it
+//! is pulling the image. Each layer that it wants goes through the registry front end as a request
+//! with the client's own headers, so access checks, limits and records are those of an ordinary
+//! pull. Whatever fails, the client then gets the rest of its config.
 
 mod attempts;
 mod clock;
@@ -210,7 +212,8 @@ impl FastUnpackFront {
         }
     }
 
-    /// After a cancelled pull, containerd requests only the rest of the config. The process needs all of it.
+    /// After a cancelled pull, containerd requests only the rest of the config. The process needs
+    /// all of it.
     async fn serve_config(self: Arc<Self>, request: Parts) -> Response<Body> {
         let mut whole = request.clone();
         let is_ranged = whole.headers.remove(header::RANGE).is_some();

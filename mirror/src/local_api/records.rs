@@ -1,10 +1,12 @@
-//! Serves this node's pulls and the contents of its disk as JSON, so that an operator needs no manager.
+//! Serves this node's pulls and the contents of its disk as JSON, so that an operator needs no
+//! manager.
 //!
-//! Programs on this machine get the public entries. Private ones need the token in the data directory, whose readers can
-//! read the private store anyway.
+//! Programs on this machine get the public entries. Private ones need the token in the data
+//! directory, whose readers can read the private store anyway.
 //!
-//! The paths are `/darner/pulls` and `/darner/disk` at `[registry] listen`. Files count as private, and so do names
-//! that are not known to be public. Each start writes the bearer token to `records.token`.
+//! The paths are `/darner/pulls` and `/darner/disk` at `[registry] listen`. Files count as private,
+//! and so do names that are not known to be public. Each start writes the bearer token to
+//! `records.token`.
 
 use std::sync::Arc;
 

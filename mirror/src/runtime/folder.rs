@@ -133,7 +133,8 @@ pub(super) fn list_blobs(folder: &Path) -> io::Result<HashMap<Digest, u64>> {
     Ok(listed)
 }
 
-/// The current name, within its file system, of the directory that is mounted at `path`: see proc_pid_mountinfo(5).
+/// The current name, within its file system, of the directory that is mounted at `path`: see
+/// proc_pid_mountinfo(5).
 fn mounted_at(path: &Path) -> Option<String> {
     let mounts = std::fs::read("/proc/self/mountinfo").ok()?;
     let mounts = String::from_utf8_lossy(&mounts);

@@ -1,13 +1,16 @@
-//! Images that the runtime had before it pulled through this node: `darner setup runtime-images` lists their
-//! repositories and names. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
-//! The layers of each confirmed manifest are then [proved](darner_mirror_content::proofs), one at a time.
-//! From then on their names are renewed like those of any held image.
+//! Images that the runtime had before it pulled through this node: `darner setup runtime-images`
+//! lists their repositories and names. The registry is asked about each, so a wrong entry costs a
+//! request and makes nothing public. The layers of each confirmed manifest are then
+//! [proved](darner_mirror_content::proofs), one at a time. From then on their names are renewed
+//! like those of any held image.
 //!
-//! That costs the cluster one `GET` for each layer, and one for each manifest unless its registry has `public_registry`.
-//! One refusal stands for a private repository. If a client has pulled from it through this node, it is not asked about again.
+//! That costs the cluster one `GET` for each layer, and one for each manifest unless its registry
+//! has `public_registry`. One refusal stands for a private repository. If a client has pulled from
+//! it through this node, it is not asked about again.
 //!
-//! So that installing Darner spends none of Docker Hub's quota, an anonymous `HEAD` proves a manifest that containerd had pulled
-//! from a `public_registry` before. Its layers still need their proofs.
+//! So that installing Darner spends none of Docker Hub's quota, an anonymous `HEAD` proves a
+//! manifest that containerd had pulled from a `public_registry` before. Its layers still need their
+//! proofs.
 
 use std::collections::HashSet;
 use std::io;
@@ -39,8 +42,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::folder::list_blobs;
 use super::{RuntimeContent, open};
 
-/// Only these configurations name the content of every layer. That of an artifact is often empty, and the same in
-/// public and private repositories.
+/// Only these configurations name the content of every layer. That of an artifact is often empty,
+/// and the same in public and private repositories.
 const IMAGE_CONFIGS: [&str; 2] = [OCI_CONFIG, DOCKER_CONFIG];
 /// Between requests, since all nodes of a new cluster start at the same time.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -98,12 +101,13 @@ impl RuntimeImageList {
         }
     }
 
-    /// A refusal may be that of an outage, and a repository may turn public. Both are rare, so refused images are asked about
-    /// again after ever longer times.
+    /// A refusal may be that of an outage, and a repository may turn public. Both are rare, so
+    /// refused images are asked about again after ever longer times.
     async fn ask_about_all(&self) {
         self.service.keep_runtime_tags(&self.names, &[]).await;
         let mut refused = Vec::from_iter(self.labels.iter().cloned());
-        // All nodes then ask for the same image of a repository first, and a seed's one request serves them all.
+        // All nodes then ask for the same image of a repository first, and a seed's one request
+        // serves them all.
         refused.sort();
         let (mut interval, mut private) = (RENEWAL_INTERVAL, HashSet::new());
         while !refused.is_empty() {
@@ -150,7 +154,8 @@ impl RuntimeImageList {
         })
     }
 
-    /// Returns those that got no answer. `private` has the repositories that were refused as a whole when they were last asked about.
+    /// Returns those that got no answer. `private` has the repositories that were refused as a
+    /// whole when they were last asked about.
     async fn learn_manifests(
         &self,
         labels: Vec<(Digest, Repository)>,
@@ -210,14 +215,16 @@ impl RuntimeImageList {
         }
         // Only now, so that a layer that a public image has too is offered as public.
         let refused = refused.iter().map(|(_, repository)| repository.clone());
-        // A layer may be from two registries, of which one is down now. The store would forget that this one has sent it.
+        // A layer may be from two registries, of which one is down now. The store would forget that
+        // this one has sent it.
         let pulled = self.private.iter().flat_map(ContentStore::repository_names);
         self.not_public.lock().extend(refused.chain(pulled));
         self.confirmed.notify_one();
         unanswered
     }
 
-    /// The repositories that the registry has given to a client's credentials, and refused to anonymous clients.
+    /// The repositories that the registry has given to a client's credentials, and refused to
+    /// anonymous clients.
     fn known_private(&self, refused: &HashSet<Repository>) -> HashSet<Repository> {
         let pulled = self.private.iter().flat_map(ContentStore::repository_names);
         pulled
@@ -225,7 +232,8 @@ impl RuntimeImageList {
             .collect()
     }
 
-    /// Proves those blobs of a public manifest that the runtime has. A refused one does not hold up the others.
+    /// Proves those blobs of a public manifest that the runtime has. A refused one does not hold up
+    /// the others.
     async fn prove_blobs(
         &self,
         repository: &Repository,

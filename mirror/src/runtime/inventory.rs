@@ -1,7 +1,8 @@
 //! Lists the images in the runtime's folder for the manager, which needs them for `darner rollout`.
 //!
-//! The stores do not know all of them: the runtime may have pulled an image past the mirror, or have had its layers before.
-//! The same images have a claim in the stores. The list has only digests, and offers no content to other nodes.
+//! The stores do not know all of them: the runtime may have pulled an image past the mirror, or
+//! have had its layers before. The same images have a claim in the stores. The list has only
+//! digests, and offers no content to other nodes.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -59,7 +60,8 @@ impl RuntimeInventory {
         images
     }
 
-    /// The manifests that the last call of [`RuntimeInventory::list`] has found, and the blobs of their images.
+    /// The manifests that the last call of [`RuntimeInventory::list`] has found, and the blobs of
+    /// their images.
     pub(super) fn contents(&self) -> HashSet<Digest> {
         let mut contents = HashSet::new();
         for (digest, manifest) in &self.manifests {

@@ -1,5 +1,5 @@
-//! Where the runtime says that its blobs are from. containerd labels a blob with every repository whose image lists it, even
-//! if that pull fails. So a label only says which registry to ask.
+//! Where the runtime says that its blobs are from. containerd labels a blob with every repository
+//! whose image lists it, even if that pull fails. So a label only says which registry to ask.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -13,7 +13,8 @@ use darner_service::clock::now_ms;
 
 /// In the data directory: what `darner setup runtime-images` has found in the runtime's labels.
 const LABELS: &str = "runtime-images";
-/// In the data directory: the runtime's blobs that a version up to 0.3.0 took as public. A digest on each line.
+/// In the data directory: the runtime's blobs that a version up to 0.3.0 took as public. A digest
+/// on each line.
 const HELD: &str = "runtime-public";
 /// More than any node has.
 const MAX_ENTRIES: usize = 100_000;
@@ -72,7 +73,8 @@ impl RuntimeBlobOrigins {
         self.labels.contains_key(digest)
     }
 
-    /// The registries of those repositories among `repositories` that the runtime has pulled the blob from.
+    /// The registries of those repositories among `repositories` that the runtime has pulled the
+    /// blob from.
     pub(super) fn registries_among(
         &self,
         repositories: &HashSet<Repository>,
@@ -105,8 +107,9 @@ fn read(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// Parses `image DIGEST NAME [UNIX_MILLISECONDS]`. An image that was built or imported has no label of its repository, and its
-/// time is not that of a pull. A time in the future would outrank later pulls.
+/// Parses `image DIGEST NAME [UNIX_MILLISECONDS]`. An image that was built or imported has no label
+/// of its repository, and its time is not that of a pull. A time in the future would outrank later
+/// pulls.
 fn name(line: &str, labels: &HashMap<Digest, Vec<Repository>>) -> Option<RuntimeImage> {
     let mut words = line.strip_prefix("image ")?.split(' ');
     let mut image = RuntimeImage {

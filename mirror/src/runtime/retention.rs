@@ -26,10 +26,11 @@ impl LayerRetention {
         }
     }
 
-    /// A runtime that discards layers has images without them. One without any image has not done so: it counts as keeping
-    /// layers, and the store copies what it drops all the same.
+    /// A runtime that discards layers has images without them. One without any image has not done
+    /// so: it counts as keeping layers, and the store copies what it drops all the same.
     ///
-    /// A runtime that discards layers still keeps those of imported images. So after a drop, only later layers count.
+    /// A runtime that discards layers still keeps those of imported images. So after a drop, only
+    /// later layers count.
     pub(super) fn keeps_layers<'a>(
         &self,
         mut files: impl Iterator<Item = &'a RuntimeFile> + Clone,

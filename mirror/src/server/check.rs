@@ -15,7 +15,8 @@ use darner_service_settings::config::StartFault;
 use super::{options, upstreams};
 use crate::runtime::folder::RuntimeFolder;
 
-/// The problems in this host's files and directories with which [`super::MirrorServer::bind`] would fail.
+/// The problems in this host's files and directories with which [`super::MirrorServer::bind`] would
+/// fail.
 pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let Settings {
         data_dir, registry, ..

@@ -36,7 +36,8 @@ use crate::local_api::records::RecordsFront;
 /// A volume of the chart's pod.
 const SIDECAR_DIRECTORY: &str = "/run/darner-ca";
 
-/// Binds the listeners, of which that for `[registry] listen` is the first. Also returns what that one sees of runtimes.
+/// Binds the listeners, of which that for `[registry] listen` is the first. Also returns what that
+/// one sees of runtimes.
 pub(super) async fn bind(
     command: ProcessCommand,
     settings: &Settings,
@@ -209,7 +210,8 @@ fn operation(request: &Request<Body>) -> Option<&'static str> {
     })
 }
 
-/// `darner setup` and the chart's sidecar take the CA certificate from files, since any program can answer at the port.
+/// `darner setup` and the chart's sidecar take the CA certificate from files, since any program can
+/// answer at the port.
 fn local_tls(settings: &Settings) -> Result<Option<LocalTlsServer>, MirrorStartError> {
     let directory = settings.data_dir.join(DIRECTORY);
     if !settings.registry.tls {

@@ -1,7 +1,9 @@
-//! Follows the files in `[registry] outage_directory`, with which an operator opens private images without a restart.
+//! Follows the files in `[registry] outage_directory`, with which an operator opens private images
+//! without a restart.
 //!
-//! The [entries](darner_proto_reports::outage::entries) are always those of the settings and of the files as they are now. So a file that is
-//! deleted, or cannot be read, opens nothing. Nothing ends the entries by itself, so they degrade the node's health.
+//! The [entries](darner_proto_reports::outage::entries) are always those of the settings and of the
+//! files as they are now. So a file that is deleted, or cannot be read, opens nothing. Nothing ends
+//! the entries by itself, so they degrade the node's health.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

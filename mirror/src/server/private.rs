@@ -1,5 +1,5 @@
-//! Assembles what private content needs: a separate store with separate downloads, so that it cannot leak into the
-//! public ones.
+//! Assembles what private content needs: a separate store with separate downloads, so that it
+//! cannot leak into the public ones.
 
 use std::sync::Arc;
 

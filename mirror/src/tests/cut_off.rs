@@ -12,7 +12,8 @@ impl RegistryFront {
         parts.find_map(|(part, why)| (part == "upstreams").then_some(why))
     }
 
-    /// The counters of all requests that the mirror has tried to send. The one probe of `/v2/` is left out, since it ends at a time of its own.
+    /// The counters of all requests that the mirror has tried to send. The one probe of `/v2/` is
+    /// left out, since it ends at a time of its own.
     fn attempts(&self) -> Vec<String> {
         let mut text = String::new();
         self.metrics

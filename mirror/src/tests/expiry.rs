@@ -50,7 +50,8 @@ impl ExpiringAccess {
     }
 }
 
-/// Pulls the layer, and checks that it was sent once. Returns the number of its ranges, and of refusals by the registry.
+/// Pulls the layer, and checks that it was sent once. Returns the number of its ranges, and of
+/// refusals by the registry.
 async fn pull(storage: LayerStorage, has_login: bool) -> (usize, usize) {
     let access = Arc::new(ExpiringAccess::default());
     let shared = access.clone();

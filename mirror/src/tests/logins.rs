@@ -10,7 +10,8 @@ const TAG: &str = "/v2/team/app/manifests/v1";
 pub(super) const ACCOUNT: &str = "Basic bWU6c2VjcmV0";
 pub(super) const PASSWORD: &str = "grant_type=password&username=me&password=secret";
 
-/// Issues `good` for the account and for its identity token. Some other identity tokens make it fail.
+/// Issues `good` for the account and for its identity token. Some other identity tokens make it
+/// fail.
 fn token_service() -> MockServer {
     MockServer::start(|request| {
         let token = |text| MockResponse::new(200, format!(r#"{{"access_token":"{text}"}}"#));

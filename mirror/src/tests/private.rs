@@ -250,7 +250,8 @@ async fn private_content_is_not_sent_to_peers() {
     pull(&front, "alice/app", &private.layer, ALICE).await;
     let layer = format!("/v2/alice/app/blobs/{}", private.layer);
     front.until_stored(&layer, &[ALICE]).await;
-    // An unknown route answers 404 too, so a public image is the control. Its size gives it other digests.
+    // An unknown route answers 404 too, so a public image is the control. Its size gives it other
+    // digests.
     let public = fake.image("public/app", 6000);
     assert_eq!(front.get("/v2/public/app/manifests/v1").await.status(), 200);
     let layer = format!("/v2/public/app/blobs/{}", public.layer);

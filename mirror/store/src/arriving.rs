@@ -1,6 +1,7 @@
 //! Writes a copy of imported content that arrives in one stream.
 //!
-//! It has a file of its own, so a download of the same content that finds no source cannot hold it up.
+//! It has a file of its own, so a download of the same content that finds no source cannot hold it
+//! up.
 
 use std::fs::File;
 use std::io;
@@ -78,8 +79,8 @@ impl ArrivingCopy {
         .await?
     }
 
-    /// Checks the digest, and stores the blob as irreplaceable. Returns the hashes of its pieces. Fails with
-    /// [`StoreError::Gone`] if its import was removed meanwhile.
+    /// Checks the digest, and stores the blob as irreplaceable. Returns the hashes of its pieces.
+    /// Fails with [`StoreError::Gone`] if its import was removed meanwhile.
     pub async fn finish(self) -> Result<HashedPieces, StoreError> {
         blocking(move || {
             let mut room = self.room;

@@ -74,8 +74,8 @@ pub(super) fn begin(
     }
 }
 
-/// Verifies a file that waits for that, since it may be the wanted content. If it is too large or cannot be read, it
-/// stays until the download replaces it.
+/// Verifies a file that waits for that, since it may be the wanted content. If it is too large or
+/// cannot be read, it stays until the download replaces it.
 fn verify_unindexed(store: &Arc<StoreInner>, digest: &Digest) -> Result<(), StoreError> {
     let found = store.ledger.lock().unverified(digest);
     if let Some(size) = found.filter(|size| *size <= MAX_INLINE_VERIFY_BYTES)
@@ -204,7 +204,8 @@ fn is_resumable(size: u64) -> bool {
 
 type DownloadFiles = (File, Option<PieceJournal>);
 
-/// Opens an interrupted download, with the pieces that its journal claims. None of them is checked yet.
+/// Opens an interrupted download, with the pieces that its journal claims. None of them is checked
+/// yet.
 fn resume_interrupted(
     store: &StoreInner,
     digest: &Digest,

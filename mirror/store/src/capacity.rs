@@ -1,7 +1,7 @@
 //! The limit on the space of one store, or of the public and the private store together.
 //!
-//! Stores that share a capacity evict in one order, whichever of them needs the room. Full stores evict down to nine
-//! tenths of the capacity, so that eviction does not run for every blob.
+//! Stores that share a capacity evict in one order, whichever of them needs the room. Full stores
+//! evict down to nine tenths of the capacity, so that eviction does not run for every blob.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use super::metrics::GaugePart;
 
 /// The highest default capacity, chosen so as not to surprise operators who configured none.
 const MAX_DEFAULT: u64 = 100 << 30;
-/// Stores without a configured capacity keep up to this much of what they are found with. Released versions fill the
-/// highest default, and 10 GiB of private content beside it.
+/// Stores without a configured capacity keep up to this much of what they are found with. Released
+/// versions fill the highest default, and 10 GiB of private content beside it.
 const MAX_FOUND: u64 = MAX_DEFAULT + (10 << 30);
 /// Limit on the victims beyond those that a reservation needs, since a client waits for it.
 const MAX_EXTRA_VICTIMS: usize = 256;
@@ -46,8 +46,9 @@ pub(super) enum SpaceReservation {
     Full,
 }
 
-/// The default capacity of stores that take `used` bytes of a disk with `free` bytes. Their own files count as free. The
-/// capacity is never below them because the disk has filled up: that is a matter for the reserve.
+/// The default capacity of stores that take `used` bytes of a disk with `free` bytes. Their own
+/// files count as free. The capacity is never below them because the disk has filled up: that is a
+/// matter for the reserve.
 fn default_capacity(free: u64, used: u64) -> u64 {
     let half = free.saturating_add(used) / 2;
     half.min(MAX_DEFAULT).max(used.min(MAX_FOUND))
@@ -88,7 +89,8 @@ impl StoreCapacity {
         self.bytes() / QUARANTINE_SHARE / self.stores.count().max(1)
     }
 
-    /// The bytes that `store` may protect by TTLs. No other store protects content while the guard lives.
+    /// The bytes that `store` may protect by TTLs. No other store protects content while the guard
+    /// lives.
     pub(super) fn protection_limit(&self, store: &StoreInner) -> (u64, MutexGuard<'_, ()>) {
         let admission = self.admission.lock();
         let stores = self.stores.all();
@@ -106,7 +108,8 @@ impl StoreCapacity {
         fixed.saturating_add(footprint(size)) <= self.bytes()
     }
 
-    /// Whether `size` bytes fit only when downloads have ended, or when content that was used since `since_ms` is evicted.
+    /// Whether `size` bytes fit only when downloads have ended, or when content that was used since
+    /// `since_ms` is evicted.
     pub(super) fn is_room_in_use(&self, size: u64, since_ms: u64) -> bool {
         let fits_beside = |kept: u64| kept.saturating_add(footprint(size)) <= self.bytes();
         let in_use =
@@ -139,7 +142,8 @@ impl StoreCapacity {
         self.evict_ahead(level.saturating_sub(capacity / 10));
     }
 
-    /// Raises a default capacity if the disk has gained room, and evicts what is above the capacity.
+    /// Raises a default capacity if the disk has gained room, and evicts what is above the
+    /// capacity.
     pub(super) fn enforce(&self) {
         self.grow();
         while self.is_exceeded() && self.stores.evict_next().is_some() {}

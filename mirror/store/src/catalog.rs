@@ -73,7 +73,8 @@ impl ContentStore {
         blobs
     }
 
-    /// The blobs of a repository, held or not, the most recently linked first. Those that only the runtime has pulled come last.
+    /// The blobs of a repository, held or not, the most recently linked first. Those that only the
+    /// runtime has pulled come last.
     pub fn blobs_of(&self, repository: &Repository) -> Vec<Digest> {
         let records = self.inner.records.lock();
         let of_repository = records.repositories.get(repository);
@@ -91,7 +92,8 @@ impl ContentStore {
         linked.chain(pulled.map(|it| it.0)).collect()
     }
 
-    /// The manifests of the repository that has this key, and all that the runtime has pulled from it, held or not.
+    /// The manifests of the repository that has this key, and all that the runtime has pulled from
+    /// it, held or not.
     pub fn possible_manifests(&self, key: &Digest) -> HashSet<Digest> {
         let pulled = self
             .runtime_evidence()
@@ -196,8 +198,8 @@ impl ContentStore {
         self.try_peek(digest, max_bytes).ok()?
     }
 
-    /// Like `peek`, but fails for a file that may be intact and cannot be read. That one is withdrawn, so that
-    /// it is repaired.
+    /// Like `peek`, but fails for a file that may be intact and cannot be read. That one is
+    /// withdrawn, so that it is repaired.
     pub fn try_peek(&self, digest: &Digest, max_bytes: u64) -> Result<Option<Bytes>, StoreError> {
         let size = self.inner.ledger.lock().size_on_disk(digest);
         let Some(size) = size.filter(|size| *size <= max_bytes) else {

@@ -59,7 +59,8 @@ impl CorruptionChecks {
 }
 
 impl StoreInner {
-    /// Whether `file` is still the content's file. It may have been evicted and downloaded again since it was opened.
+    /// Whether `file` is still the content's file. It may have been evicted and downloaded again
+    /// since it was opened.
     fn is_current(&self, digest: &Digest, file: &File) -> bool {
         let current = self.blob_file(digest);
         current.is_ok_and(|current| disk::is_same(file, &current))

@@ -1,4 +1,5 @@
-//! The claims that keep content in the store: a file's TTL, an operator's pin, and the container runtime's images.
+//! The claims that keep content in the store: a file's TTL, an operator's pin, and the container
+//! runtime's images.
 
 use std::collections::HashSet;
 
@@ -10,7 +11,8 @@ use super::{ContentStore, StoreError, StoreInner};
 
 impl ContentStore {
     /// Sets the TTL of content of `size` bytes, whether it is held yet or not. TTLs are never
-    /// shortened. Fails with [`StoreError::TtlLimit`] at the limit, or like [`ContentStore::set_tag`].
+    /// shortened. Fails with [`StoreError::TtlLimit`] at the limit, or like
+    /// [`ContentStore::set_tag`].
     pub fn set_ttl(&self, digest: &Digest, size: u64, ttl: ContentTtl) -> Result<(), StoreError> {
         let (limit, _admission) = self.inner.capacity.protection_limit(&self.inner);
         let mut ledger = self.inner.ledger.lock();
@@ -23,14 +25,14 @@ impl ContentStore {
         self.inner.submit(vec![change])
     }
 
-    /// Replaces the pinned blobs, whether they are held yet or not. They are evicted only when no other blob is left. A
-    /// restart forgets them.
+    /// Replaces the pinned blobs, whether they are held yet or not. They are evicted only when no
+    /// other blob is left. A restart forgets them.
     pub fn set_pinned(&self, blobs: HashSet<Digest>) {
         self.inner.ledger.lock().set_preferred(blobs);
     }
 
-    /// Replaces the manifests and blobs of the images that the container runtime has, whether they are held or not. Other cached
-    /// blobs are evicted before them.
+    /// Replaces the manifests and blobs of the images that the container runtime has, whether they
+    /// are held or not. Other cached blobs are evicted before them.
     pub fn set_in_use(&self, blobs: HashSet<Digest>) {
         self.inner.ledger.lock().set_in_use(blobs);
     }

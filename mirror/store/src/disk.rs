@@ -1,4 +1,5 @@
-//! The file operations that the store needs, with the right flags and modes. All but [`read_cached`] block.
+//! The file operations that the store needs, with the right flags and modes. All but
+//! [`read_cached`] block.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSliceMut};
@@ -13,7 +14,8 @@ use rustix::io::{Errno, ReadWriteFlags};
 /// The unit for reading and hashing: large enough for few system calls, small enough for the
 /// processor's cache.
 pub(super) const CHUNK: u64 = 1 << 20;
-/// The unit for parallel readers with a buffer each, such as downloads that read back what they have written.
+/// The unit for parallel readers with a buffer each, such as downloads that read back what they
+/// have written.
 const PARALLEL_CHUNK: u64 = 256 << 10;
 
 const PRIVATE: u32 = 0o600;
@@ -117,7 +119,8 @@ pub(super) fn read(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Fills `buffer` from the page cache. Returns `false` if the cache lacks a byte, or the file system cannot tell.
+/// Fills `buffer` from the page cache. Returns `false` if the cache lacks a byte, or the file
+/// system cannot tell.
 pub(super) fn read_cached(file: &File, buffer: &mut [u8], at: u64) -> bool {
     let length = buffer.len();
     let buffers = &mut [IoSliceMut::new(buffer)];

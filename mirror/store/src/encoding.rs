@@ -188,8 +188,8 @@ impl LinkRecord {
     }
 }
 
-/// The runs of hashes, and then each run of states as its length and its message of the wire protocol. A stored map
-/// may end after the hashes.
+/// The runs of hashes, and then each run of states as its length and its message of the wire
+/// protocol. A stored map may end after the hashes.
 pub(super) fn encode_piece_map(map: &PieceMap) -> Vec<u8> {
     let mut value = encode_runs(&map.runs);
     for run in &map.states {

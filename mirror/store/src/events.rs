@@ -16,8 +16,8 @@ pub enum StoreEvent {
     Damaged(Digest, u64),
 }
 
-/// Begins with [`RecvError::Lagged`], which makes the subscriber list the store. Scans and checks change the store from the
-/// moment it opens, so a list from before the subscription may be stale.
+/// Begins with [`RecvError::Lagged`], which makes the subscriber list the store. Scans and checks
+/// change the store from the moment it opens, so a list from before the subscription may be stale.
 #[derive(Debug)]
 pub struct StoreSubscription {
     events: Receiver<StoreEvent>,
@@ -25,7 +25,8 @@ pub struct StoreSubscription {
 }
 
 impl ContentStore {
-    /// Changes when a tag is new or has moved, and when a name is withdrawn or reinstated. Those store no content.
+    /// Changes when a tag is new or has moved, and when a name is withdrawn or reinstated. Those
+    /// store no content.
     pub fn name_changes(&self) -> tokio::sync::watch::Receiver<()> {
         self.inner.name_changes.subscribe()
     }

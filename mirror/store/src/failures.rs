@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use super::StoreError;
 use super::inner::StoreInner;
 
-/// After this many failed writes within [`FAULT_WINDOW`], nothing is written until the window has passed.
+/// After this many failed writes within [`FAULT_WINDOW`], nothing is written until the window has
+/// passed.
 const MAX_FAULTS: usize = 3;
 const FAULT_WINDOW: Duration = Duration::from_secs(60);
 

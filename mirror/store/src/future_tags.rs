@@ -1,11 +1,13 @@
-//! A clock that was ahead leaves tag records that would outrank later pulls on other nodes, even after their time has come.
-//! So a record that is found in the future gets a time before all others.
+//! A clock that was ahead leaves tag records that would outrank later pulls on other nodes, even
+//! after their time has come. So a record that is found in the future gets a time before all
+//! others.
 
 use darner_service::clock::now_ms;
 
 use super::{ContentStore, TagRecord};
 
-/// One day after the epoch. Other nodes take the time from an age, and 0 stands for a name that only the runtime has.
+/// One day after the epoch. Other nodes take the time from an age, and 0 stands for a name that
+/// only the runtime has.
 const DEMOTED_MS: u64 = 24 * 3_600_000;
 /// NTP may step a clock back by seconds, which must not demote the last pull.
 const TOLERANCE_MS: u64 = 60_000;

@@ -1,7 +1,8 @@
-//! Keeps this node's counted copies of imported content, and the content of imports that are being uploaded.
+//! Keeps this node's counted copies of imported content, and the content of imports that are being
+//! uploaded.
 //!
-//! Which copies count is not stored. After a start every file of an imported image counts, until the node has seen that enough
-//! other nodes keep it.
+//! Which copies count is not stored. After a start every file of an imported image counts, until
+//! the node has seen that enough other nodes keep it.
 
 use std::collections::HashMap;
 
@@ -47,7 +48,8 @@ impl OfferedBlob {
 }
 
 impl ContentStore {
-    /// What is no longer imported is removed, unless a repository, a TTL or an upload needs it. Blocks.
+    /// What is no longer imported is removed, unless a repository, a TTL or an upload needs it.
+    /// Blocks.
     pub fn set_imported(&self, listed: ListedBlobs) {
         let inner = &self.inner;
         let mut unlisted = inner.ledger.lock().set_listed(listed);
@@ -88,8 +90,8 @@ impl ContentStore {
             .collect()
     }
 
-    /// Makes a held blob irreplaceable, and copies it if only the container runtime has its file. Returns false if the store
-    /// lacks the blob, or a reason to keep it.
+    /// Makes a held blob irreplaceable, and copies it if only the container runtime has its file.
+    /// Returns false if the store lacks the blob, or a reason to keep it.
     pub async fn keep_held(&self, blob: OfferedBlob) -> Result<bool, StoreError> {
         self.inner.withdraw_if_missing(&blob.digest);
         if self.size_of(&blob.digest) != Some(blob.size) {
@@ -150,8 +152,8 @@ impl ContentStore {
 }
 
 impl StoreInner {
-    /// Looks for the files of some counted copies, and of all within a few turns. A copy that no client reads would
-    /// otherwise count until the next scrub.
+    /// Looks for the files of some counted copies, and of all within a few turns. A copy that no
+    /// client reads would otherwise count until the next scrub.
     pub(super) fn check_counted_files(&self, turn: u64) {
         let ledger = self.ledger.lock();
         let turns = 1 + ledger.counted_copies().count() as u64 / FILES_PER_TURN;

@@ -123,8 +123,9 @@ pub(super) struct LoadedIndex {
 }
 
 impl StoreIndex {
-    /// Opens the index at `path`. One that can be read but not written, as on a full disk, is opened by a later write.
-    /// One that is damaged or unreadable is moved to `aside`, and an empty one takes its place.
+    /// Opens the index at `path`. One that can be read but not written, as on a full disk, is
+    /// opened by a later write. One that is damaged or unreadable is moved to `aside`, and an empty
+    /// one takes its place.
     pub(super) fn open(path: &Path, aside: &Path) -> Result<(Self, LoadedIndex), StoreError> {
         let opened = match load_from(|| open_database(path)) {
             Ok((database, loaded)) => Ok((Some(database), loaded)),

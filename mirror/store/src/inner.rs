@@ -264,8 +264,9 @@ impl StoreInner {
         None
     }
 
-    /// Withdraws content whose file could not be opened or read. Only a file that is missing or too short is known to
-    /// be damaged. Any other stays where it is, until it can be verified or a new download replaces it.
+    /// Withdraws content whose file could not be opened or read. Only a file that is missing or too
+    /// short is known to be damaged. Any other stays where it is, until it can be verified or a new
+    /// download replaces it.
     pub(super) fn read_failed(&self, digest: &Digest, error: &io::Error) {
         if disk::is_shortage(error) {
             tracing::error!(%digest, %error, "cannot open content");
@@ -368,8 +369,8 @@ impl StoreInner {
         self.reserve_room(size, MAX_ROUNDS)
     }
 
-    /// Like `evict_and_reserve`, but evicts only to stay within the capacity, and not for disk space that other
-    /// programs took.
+    /// Like `evict_and_reserve`, but evicts only to stay within the capacity, and not for disk
+    /// space that other programs took.
     pub(super) fn evict_and_reserve_within_capacity(&self, size: u64) -> Result<(), StoreError> {
         self.reserve_room(size, 0)
     }

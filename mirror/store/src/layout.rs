@@ -219,7 +219,8 @@ impl StoreLayout {
         Ok(found)
     }
 
-    /// Keeps the latest `count` quarantined files, with at most `bytes` bytes. Returns the removed bytes.
+    /// Keeps the latest `count` quarantined files, with at most `bytes` bytes. Returns the removed
+    /// bytes.
     pub(super) fn prune_quarantine(&self, count: usize, bytes: u64) -> Result<u64, StoreError> {
         let directory = self.quarantine();
         let mut files = Vec::new();

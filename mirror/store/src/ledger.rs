@@ -24,8 +24,8 @@ pub(super) use ranks::BlobRank;
 /// Files take whole blocks of this size on the file systems in use.
 const BLOCK: u64 = 4096;
 
-/// The time of the latest use, in Unix milliseconds. It runs ahead of the clock under load, so ledgers whose uses are
-/// compared must share it.
+/// The time of the latest use, in Unix milliseconds. It runs ahead of the clock under load, so
+/// ledgers whose uses are compared must share it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LastUse(Arc<AtomicU64>);
 
@@ -69,7 +69,8 @@ pub(super) enum BlobFile {
     /// In the container runtime's content directory.
     OfRuntime {
         path: Arc<Path>,
-        /// Open since its first use while the disk has room, to be copied if the runtime removes it.
+        /// Open since its first use while the disk has room, to be copied if the runtime removes
+        /// it.
         kept: Option<Arc<File>>,
     },
 }
@@ -192,7 +193,8 @@ impl Ledger {
         }
     }
 
-    /// From now on this ledger's uses are in one order with those of the others that share `last_use`.
+    /// From now on this ledger's uses are in one order with those of the others that share
+    /// `last_use`.
     pub(super) fn share_last_use(&mut self, last_use: LastUse) {
         last_use.raise(self.last_stamp());
         self.last_stamp = last_use;
@@ -242,7 +244,8 @@ impl Ledger {
         self.blobs.keys().copied().collect()
     }
 
-    /// The first `count` blobs in the store's own files whose digests are greater than `after`, in order.
+    /// The first `count` blobs in the store's own files whose digests are greater than `after`, in
+    /// order.
     pub(super) fn following(&self, after: Option<&Digest>, count: usize) -> Vec<Digest> {
         let mut first = BTreeSet::new();
         for (digest, blob) in &self.blobs {
@@ -320,7 +323,8 @@ impl Ledger {
         Some(blob)
     }
 
-    /// From now on the blob is read from a file of the container runtime. The space of the store's own file is free.
+    /// From now on the blob is read from a file of the container runtime. The space of the store's
+    /// own file is free.
     pub(super) fn take_from_runtime(&mut self, digest: Digest, size: u64, path: Arc<Path>) {
         let last_use = self.blobs.get(&digest).map_or(0, |blob| blob.last_use);
         self.remove(&digest);
@@ -568,7 +572,8 @@ impl Ledger {
             .sum()
     }
 
-    /// The next content to evict, with its rank and last use. Abandoned downloads and unverified files count as never used.
+    /// The next content to evict, with its rank and last use. Abandoned downloads and unverified
+    /// files count as never used.
     pub(super) fn eviction_candidate(&self) -> Option<(BlobRank, u64, Digest)> {
         let idle = self.idle().first().map(|(_, digest)| *digest);
         let unverified = || {
@@ -589,7 +594,8 @@ impl Ledger {
         self.drop_idle(&digest).or_else(|| self.take(&digest))
     }
 
-    /// A victim of any rank. A counted copy of an import is none: it has to be handed over and released first.
+    /// A victim of any rank. A counted copy of an import is none: it has to be handed over and
+    /// released first.
     pub(super) fn next_victim_for_workloads(&mut self) -> Option<Victim> {
         let blobs = self.by_use.iter().map(|(_, _, digest)| digest);
         let digest = *self

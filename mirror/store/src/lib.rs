@@ -5,17 +5,18 @@
 //! it is durable. The order is: verify, sync, rename, sync the directory, add to the index,
 //! announce; for small content, the index is not waited for, see [`publish`]. After a crash, files
 //! that are not in the index are hashed before they are used. To make room, the least recently used
-//! content is evicted: [`ledger`] selects it and accounts for all space, [`capacity`] limits that space, and
-//! [`shared_disk`] keeps space free for other programs. [`retention`] keeps content for its TTL, and
-//! [`imports`] keeps that of imported images. Open content can be read to
-//! its end even after eviction. [`scrub`] finds corrupt files. A file that cannot be read is withdrawn
-//! and left in place, since the error says nothing about its bytes.
+//! content is evicted: [`ledger`] selects it and accounts for all space, [`capacity`] limits that
+//! space, and [`shared_disk`] keeps space free for other programs. [`retention`] keeps content for
+//! its TTL, and [`imports`] keeps that of imported images. Open content can be read to its end even
+//! after eviction. [`scrub`] finds corrupt files. A file that cannot be read is withdrawn and left
+//! in place, since the error says nothing about its bytes.
 //!
 //! The store neither downloads nor serves content. Disk access happens on threads that may block; a
 //! look-up opens one file, and piece maps are read from the index.
 //!
-//! Apart from eviction and orders, a blob is removed only if it is proved corrupt, or its TTL has ended. Damaged
-//! metadata is made again at the start: only a newer format or a foreign directory is refused.
+//! Apart from eviction and orders, a blob is removed only if it is proved corrupt, or its TTL has
+//! ended. Damaged metadata is made again at the start: only a newer format or a foreign directory
+//! is refused.
 
 mod arriving;
 mod begin;
@@ -143,15 +144,15 @@ impl StoreOptions {
         self
     }
 
-    /// The percent of the disk to keep free, also at the cost of irreplaceable blobs and running downloads. Without it, the store
-    /// leaves a smaller reserve.
+    /// The percent of the disk to keep free, also at the cost of irreplaceable blobs and running
+    /// downloads. Without it, the store leaves a smaller reserve.
     pub fn keeping_free(mut self, percent: Option<u32>) -> Self {
         self.keep_free = percent;
         self
     }
 
-    /// Counts in the metrics of `other`, and keeps one reserve with it if both are on the same file system. A store
-    /// without a capacity of its own shares that of `other`.
+    /// Counts in the metrics of `other`, and keeps one reserve with it if both are on the same file
+    /// system. A store without a capacity of its own shares that of `other`.
     pub fn beside(mut self, other: &ContentStore) -> Self {
         self.neighbour = Some(other.inner.as_neighbour());
         self
@@ -201,7 +202,8 @@ impl ContentStore {
         self.inner.write_problem()
     }
 
-    /// A function that returns the same later for all stores of this disk, without keeping them open.
+    /// A function that returns the same later for all stores of this disk, without keeping them
+    /// open.
     pub fn watch(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
         let disk = Arc::downgrade(&self.inner.disk);
         move || {
@@ -211,7 +213,8 @@ impl ContentStore {
         }
     }
 
-    /// A function that reports a full disk and what that means for sharing, without keeping the store open.
+    /// A function that reports a full disk and what that means for sharing, without keeping the
+    /// store open.
     pub fn watch_disk(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
         let store = Arc::downgrade(&self.inner);
         move || {
@@ -224,8 +227,8 @@ impl ContentStore {
         }
     }
 
-    /// Reports a full disk for a store that is not open, or does not exist yet, and a second one in the directory
-    /// `beside`. Changes nothing.
+    /// Reports a full disk for a store that is not open, or does not exist yet, and a second one in
+    /// the directory `beside`. Changes nothing.
     pub fn check_disk(options: &StoreOptions, beside: Option<&Path>) -> Option<StoreError> {
         let space = disk::space(disk::nearest_existing(&options.path)).ok()?;
         let used = layout::size_of_blobs(&options.path);
@@ -270,7 +273,8 @@ impl ContentStore {
         blocking(move || inner.put(&digest, &bytes)).await?
     }
 
-    /// Whether `size` bytes fit only when downloads have ended, or by evicting content that was used within `recent`.
+    /// Whether `size` bytes fit only when downloads have ended, or by evicting content that was
+    /// used within `recent`.
     pub fn is_room_in_use(&self, size: u64, recent: Duration) -> bool {
         let since_ms = now_ms().saturating_sub(recent.as_millis() as u64);
         self.inner.capacity.is_room_in_use(size, since_ms)

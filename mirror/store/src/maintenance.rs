@@ -14,7 +14,8 @@ use super::StoreInner;
 use super::error::StoreError;
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// A file that cannot be read is retried after this many times the duration of the attempt, to spare a failing disk.
+/// A file that cannot be read is retried after this many times the duration of the attempt, to
+/// spare a failing disk.
 const RETRY_FACTOR: u32 = 100;
 
 /// The thread ends when the sender of `stop` is dropped.
@@ -55,8 +56,8 @@ fn check_sizes(store: &Weak<StoreInner>, stop: &StopSignal) {
     }
 }
 
-/// Verifies waiting files for one interval. Returns whether there are more. `retries` has the earliest next attempt
-/// for each unreadable file.
+/// Verifies waiting files for one interval. Returns whether there are more. `retries` has the
+/// earliest next attempt for each unreadable file.
 fn verify_files(
     store: &Weak<StoreInner>,
     stop: &StopSignal,

@@ -6,8 +6,8 @@
 //!             '------------------(discard)------+--> discarded: the file is removed
 //! ```
 //!
-//! Held pieces are never written again, so what was hashed is what is on disk. A partial that is dropped while
-//! open stays on disk so that a later download can continue it, unless it is small.
+//! Held pieces are never written again, so what was hashed is what is on disk. A partial that is
+//! dropped while open stays on disk so that a later download can continue it, unless it is small.
 
 mod early;
 mod hashing;
@@ -99,7 +99,8 @@ enum PartialStage {
 }
 
 impl PartialShared {
-    /// A download into `file`, to which an earlier process may have written the pieces in `journaled`.
+    /// A download into `file`, to which an earlier process may have written the pieces in
+    /// `journaled`.
     pub(super) fn new(
         store: Arc<StoreInner>,
         digest: Digest,

@@ -76,7 +76,8 @@ impl StoreInner {
         )])
     }
 
-    /// Completes a map that lacks states, as those of piece hashes 2 do. The digest must have confirmed them.
+    /// Completes a map that lacks states, as those of piece hashes 2 do. The digest must have
+    /// confirmed them.
     pub(super) fn add_states(&self, digest: &Digest, states: Vec<StateRun>) {
         if let Some(map) = self.piece_map(digest)
             && map.states.len() < states.len()

@@ -1,9 +1,10 @@
 //! Protects the records that container runtimes depend on from those that pods cause.
 //!
-//! A new tag, link or withdrawal is unprotected. At a limit, unprotected records are dropped first, down to their share. So
-//! they displace no protected record unless those fill the rest.
+//! A new tag, link or withdrawal is unprotected. At a limit, unprotected records are dropped first,
+//! down to their share. So they displace no protected record unless those fill the rest.
 //!
-//! A stored tag or link ends with a byte for its protection. A record without that byte counts as protected.
+//! A stored tag or link ends with a byte for its protection. A record without that byte counts as
+//! protected.
 
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
@@ -16,7 +17,8 @@ use super::records::StoreRecords;
 pub(super) const UNPROTECTED_SHARE: usize = 4;
 
 impl ContentStore {
-    /// Protects the records and withdrawals of `targets`, and a withdrawal of the repository. Returns whether any exists.
+    /// Protects the records and withdrawals of `targets`, and a withdrawal of the repository.
+    /// Returns whether any exists.
     pub fn protect(&self, repository: &Repository, targets: &[ResolveTarget]) -> bool {
         let (mut records, mut changes) = (self.inner.records.lock(), Vec::new());
         let mut exists = records.withdrawals.protect(repository, None, &mut changes);

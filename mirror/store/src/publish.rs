@@ -1,7 +1,7 @@
 //! The last steps of storing content. All of them block.
 //!
-//! For content of up to 16 MiB the index is written later. After a crash such content is hashed again, or downloaded
-//! again if it is a file without a digest.
+//! For content of up to 16 MiB the index is written later. After a crash such content is hashed
+//! again, or downloaded again if it is a file without a digest.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

@@ -307,7 +307,8 @@ impl StoreRecords {
         }
     }
 
-    /// Makes room at the cost of unprotected records that exceed their share. It visits all records, so it frees some more.
+    /// Makes room at the cost of unprotected records that exceed their share. It visits all
+    /// records, so it frees some more.
     fn evict_unprotected(&mut self, in_use: &Repository, changes: &mut Vec<IndexChange>) {
         let mut candidates = Vec::new();
         let (mut records, mut repositories) = (0, 0);

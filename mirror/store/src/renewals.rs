@@ -1,14 +1,18 @@
 //! When renewals have last confirmed tags, and the names that may need one.
 //!
-//! A renewal finds that a tag and its digest still exist. It does not say what the tag resolves to now, so its time is kept
-//! apart from the [`TagRecord`](crate::TagRecord), and is dropped when the digest changes.
+//! A renewal finds that a tag and its digest still exist. It does not say what the tag resolves to
+//! now, so its time is kept apart from the [`TagRecord`](crate::TagRecord), and is dropped when the
+//! digest changes.
 //!
-//! Private tags have no renewals. Their field is set if a client with credentials got the digest while anonymous clients got another.
+//! Private tags have no renewals. Their field is set if a client with credentials got the digest
+//! while anonymous clients got another.
 //!
-//! A record that a node has taken on one other node's word, or from containerd's names, vouches for nothing in an outage.
+//! A record that a node has taken on one other node's word, or from containerd's names, vouches for
+//! nothing in an outage.
 //!
-//! In a stored tag, the time may follow the byte for protection. One further byte marks a record that does not vouch. A longer
-//! rest is ignored: stores of 0.6.0 have the tag's previous record there.
+//! In a stored tag, the time may follow the byte for protection. One further byte marks a record
+//! that does not vouch. A longer rest is ignored: stores of 0.6.0 have the tag's previous record
+//! there.
 
 use std::cmp::Reverse;
 
@@ -56,7 +60,8 @@ impl ContentStore {
         (renewed_ms > 0).then_some(renewed_ms)
     }
 
-    /// Whether the tag has a record that vouches for its digest. One without a time is a name from containerd.
+    /// Whether the tag has a record that vouches for its digest. One without a time is a name from
+    /// containerd.
     pub fn tag_vouches(&self, repository: &Repository, tag: &Tag) -> bool {
         self.inner.records.lock().tag_vouches(repository, tag)
     }
@@ -79,7 +84,8 @@ impl ContentStore {
         })
     }
 
-    /// Marks a private tag for which anonymous clients get another image. Fails like [`ContentStore::set_tag`].
+    /// Marks a private tag for which anonymous clients get another image. Fails like
+    /// [`ContentStore::set_tag`].
     pub fn set_tag_hides_public(
         &self,
         name: (&Repository, &Tag),

@@ -1,10 +1,13 @@
-//! The free space that the stores leave on their disk for other programs, and when they evict to restore it. Pure.
+//! The free space that the stores leave on their disk for other programs, and when they evict to
+//! restore it. Pure.
 //!
-//! The reserve is a fifth of a disk that workloads use. Elsewhere the default is a twentieth of the disk or 2 GiB,
-//! whichever is more, but at most a quarter of the available space. All content enters a store through `reserve_room`.
+//! The reserve is a fifth of a disk that workloads use. Elsewhere the default is a twentieth of the
+//! disk or 2 GiB, whichever is more, but at most a quarter of the available space. All content
+//! enters a store through `reserve_room`.
 //!
-//! Imported images may have no other source, so they stay longer. The node copies them to other nodes when free space is 2
-//! points below the reserve, and evicts them at 4.5 points below. Both marks are at least half of the reserve.
+//! Imported images may have no other source, so they stay longer. The node copies them to other
+//! nodes when free space is 2 points below the reserve, and evicts them at 4.5 points below. Both
+//! marks are at least half of the reserve.
 
 use std::time::Duration;
 
@@ -14,19 +17,22 @@ use super::disk::DiskSpace;
 
 /// The minimum of the default reserve, which is otherwise a twentieth of the disk.
 const MIN_RESERVE: u64 = 2 << 30;
-/// The percent to keep free on a disk that workloads use. By default the kubelet evicts pods below 15.
+/// The percent to keep free on a disk that workloads use. By default the kubelet evicts pods
+/// below 15.
 pub const BESIDE_WORKLOADS: u32 = 20;
-/// Whatever the reserve is, a disk is full with less free space than this and than a hundredth of its size.
+/// Whatever the reserve is, a disk is full with less free space than this and than a hundredth of
+/// its size.
 const FULL_BELOW: u64 = 1 << 30;
-/// How long a shortage lasts before running downloads and irreplaceable blobs are given up. Most downloads end sooner, and the
-/// kubelet measures the disk every ten seconds.
+/// How long a shortage lasts before running downloads and irreplaceable blobs are given up. Most
+/// downloads end sooner, and the kubelet measures the disk every ten seconds.
 const GRACE: Duration = Duration::from_secs(5);
-/// How long evicted bytes that have not become free count as free: readers have the files open, or the file system
-/// frees blocks later. Evicting for them again would empty the store in vain.
+/// How long evicted bytes that have not become free count as free: readers have the files open, or
+/// the file system frees blocks later. Evicting for them again would empty the store in vain.
 const FREEING_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How far imported content may reach into the reserve, in thousandths of the disk, before other nodes take copies of it and
-/// before it is evicted. The reserve is meant to be five percent above the kubelet's threshold.
+/// How far imported content may reach into the reserve, in thousandths of the disk, before other
+/// nodes take copies of it and before it is evicted. The reserve is meant to be five percent above
+/// the kubelet's threshold.
 const HAND_OVER_DEPTH: u64 = 20;
 const YIELD_DEPTH: u64 = 45;
 
@@ -52,7 +58,8 @@ pub(super) enum DiskReserve {
 pub(super) enum EvictionScope {
     /// Content that is neither irreplaceable nor being downloaded.
     Cache,
-    /// Then running downloads, and last irreplaceable content that is not a counted copy of an import.
+    /// Then running downloads, and last irreplaceable content that is not a counted copy of an
+    /// import.
     Everything,
 }
 
@@ -77,7 +84,8 @@ impl DiskReserve {
         wanted.saturating_sub(space.free)
     }
 
-    /// What a container runtime can write before it comes near the kubelet's thresholds, once `evictable` bytes are free.
+    /// What a container runtime can write before it comes near the kubelet's thresholds, once
+    /// `evictable` bytes are free.
     pub(super) fn room_for_runtime(self, space: DiskSpace, evictable: u64) -> u64 {
         let reserve = match self {
             Self::Default(_) => Self::KeepFree(BESIDE_WORKLOADS),
@@ -131,7 +139,8 @@ impl DiskPressure {
         (bytes > 0).then_some((bytes, scope))
     }
 
-    /// The demand that is left once the stores have evicted `others`, which is all but their counted copies.
+    /// The demand that is left once the stores have evicted `others`, which is all but their
+    /// counted copies.
     pub(super) fn demand(
         &self,
         reserve: DiskReserve,

@@ -1,10 +1,10 @@
 //! The TTLs of contents that are kept on request.
 //!
-//! Until its TTL expires, *protected* content is not evicted. Afterwards it is removed, protected or
-//! not, unless it also belongs to a repository. A TTL can be set before its content arrives.
+//! Until its TTL expires, *protected* content is not evicted. Afterwards it is removed, protected
+//! or not, unless it also belongs to a repository. A TTL can be set before its content arrives.
 //!
-//! Protected content may be the only copy, and the wall clock may jump. So a TTL expires only when the
-//! monotonic clock agrees.
+//! Protected content may be the only copy, and the wall clock may jump. So a TTL expires only when
+//! the monotonic clock agrees.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -21,8 +21,8 @@ pub const MAX_TTL_SECONDS: u64 = 100 * 365 * 24 * 3600;
 /// TTLs are set for files and by jobs, not by pulls.
 pub(super) const MAX_TTLS: usize = 4096;
 
-/// A TTL that seems to have expired while the process was down lasts this long after the start, in which a wrong
-/// clock is usually corrected.
+/// A TTL that seems to have expired while the process was down lasts this long after the start, in
+/// which a wrong clock is usually corrected.
 const CLOCK_SETTLING: Duration = Duration::from_secs(10 * 60);
 
 /// A reading of both clocks.

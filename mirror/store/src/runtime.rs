@@ -1,8 +1,10 @@
-//! Serves content from the container runtime's file if the runtime has it too; the store then keeps no copy. When the
-//! runtime removes the file, the store copies it from the open descriptor, if the mirror has read it and there is room.
+//! Serves content from the container runtime's file if the runtime has it too; the store then keeps
+//! no copy. When the runtime removes the file, the store copies it from the open descriptor, if the
+//! mirror has read it and there is room.
 //!
-//! A disk that is short of space makes the kubelet remove images, and it expects their blocks to be free at once. So the
-//! descriptors are closed at any shortage, and what is removed afterwards is not copied.
+//! A disk that is short of space makes the kubelet remove images, and it expects their blocks to be
+//! free at once. So the descriptors are closed at any shortage, and what is removed afterwards is
+//! not copied.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -44,8 +46,8 @@ impl ContentStore {
         space.is_none_or(|space| self.inner.disk.reserve.is_near_eviction(space))
     }
 
-    /// Reads the content from the runtime's file at `path` from now on. If the store has a copy, it hashes the file first, and
-    /// then removes the copy. Blocks.
+    /// Reads the content from the runtime's file at `path` from now on. If the store has a copy, it
+    /// hashes the file first, and then removes the copy. Blocks.
     pub fn take_from_runtime(
         &self,
         digest: &Digest,
@@ -144,8 +146,8 @@ impl ContentStore {
         self.inner.ledger.lock().runtime_blob(digest).is_some()
     }
 
-    /// The contents of repositories that were public at their `since_ms` or later, in Unix milliseconds. Only the links
-    /// that `accepts` count.
+    /// The contents of repositories that were public at their `since_ms` or later, in Unix
+    /// milliseconds. Only the links that `accepts` count.
     pub fn public_contents(
         &self,
         since_ms: impl Fn(&Repository) -> u64,
@@ -217,7 +219,8 @@ impl StoreInner {
     }
 }
 
-/// Copies `file` to `path`; `None` if the digest does not match. On XFS and btrfs both files share their blocks.
+/// Copies `file` to `path`; `None` if the digest does not match. On XFS and btrfs both files share
+/// their blocks.
 fn copy(file: &File, size: u64, digest: &Digest, path: &Path) -> io::Result<Option<File>> {
     let copy = disk::create(path)?;
     let has_blocks = rustix::fs::ioctl_ficlone(&copy, file).is_ok();

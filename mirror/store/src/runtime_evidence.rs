@@ -27,7 +27,8 @@ pub struct RuntimeEvidence {
     obstacle: Mutex<Option<SharingObstacle>>,
     expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
     added: Notify,
-    /// The layers that the runtime will remove after their pull, each with the time at which fast unpacking has said so.
+    /// The layers that the runtime will remove after their pull, each with the time at which fast
+    /// unpacking has said so.
     discarded: Mutex<HashMap<Digest, Instant>>,
     /// The blobs that the runtime had before this process, with their repositories.
     labels: OnceLock<Arc<[(Digest, Repository)]>>,

@@ -1,10 +1,11 @@
 //! Scrubbing: reads everything in the store on a schedule, bypassing the page cache, so that
 //! corrupt content is found before it is requested. It is quarantined and withdrawn, and listeners
-//! are notified so that it is downloaded again. The container runtime's files are left out: the mirror cannot repair them, and
-//! receivers check what it sends.
+//! are notified so that it is downloaded again. The container runtime's files are left out: the
+//! mirror cannot repair them, and receivers check what it sends.
 //!
-//! Each store has a thread. Together they read and hash for a limited share of the time, and pause during downloads to
-//! their disk unless they are behind schedule. The progress is stored in the index, so that a restart continues it.
+//! Each store has a thread. Together they read and hash for a limited share of the time, and pause
+//! during downloads to their disk unless they are behind schedule. The progress is stored in the
+//! index, so that a restart continues it.
 
 use std::fs::File;
 use std::io;
@@ -65,7 +66,8 @@ impl ScrubSchedule {
     }
 }
 
-/// Held by a store's scrub while it reads a chunk and during the pause after it, so that stores share the time.
+/// Held by a store's scrub while it reads a chunk and during the pause after it, so that stores
+/// share the time.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ScrubTurn(Arc<Mutex<()>>);
 

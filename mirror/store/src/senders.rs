@@ -1,8 +1,9 @@
-//! Which registries have sent a content to an anonymous request. Only that makes it public under a registry's name. In the
-//! store for private content, the senders have sent it to a login.
+//! Which registries have sent a content to an anonymous request. Only that makes it public under a
+//! registry's name. In the store for private content, the senders have sent it to a login.
 //!
-//! The records are in a table of the index. What was stored before that table existed, except
-//! for imports, becomes *presumed* public when the store opens. The record of held content is never dropped.
+//! The records are in a table of the index. What was stored before that table existed, except for
+//! imports, becomes *presumed* public when the store opens. The record of held content is never
+//! dropped.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,13 +20,15 @@ use super::ledger::Ledger;
 
 /// After this many new records, those of content that is not held are dropped.
 const PRUNE_AFTER: usize = 50_000;
-/// The limit on the names of one content's senders, which must fit into a header. Further registries are not recorded.
+/// The limit on the names of one content's senders, which must fit into a header. Further
+/// registries are not recorded.
 const MAX_TEXT: usize = 2048;
 const PRESUMED_MARK: &str = "?";
 /// This key of the store's state is set once senders are recorded.
 pub(super) const MIGRATED: &[u8] = b"senders";
 
-/// The registries that have sent some bytes to an anonymous request. As text, a list with commas: `docker.io,quay.io`.
+/// The registries that have sent some bytes to an anonymous request. As text, a list with commas:
+/// `docker.io,quay.io`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Senders {
     registries: Vec<RegistryName>,
@@ -140,8 +143,8 @@ impl SenderRecords {
         }
     }
 
-    /// Presumes the blobs public whose senders were never recorded, or were lost with their entries in the index. `linked` is
-    /// what an earlier version has linked to public repositories.
+    /// Presumes the blobs public whose senders were never recorded, or were lost with their entries
+    /// in the index. `linked` is what an earlier version has linked to public repositories.
     pub(super) fn migrate(
         &mut self,
         index: &StoreIndex,

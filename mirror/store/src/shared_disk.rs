@@ -1,9 +1,10 @@
 //! The file system that the public and the private store share with other programs.
 //!
-//! The stores keep one reserve free together, and evict for it in one order: the quarantine, abandoned downloads,
-//! unverified files, the least recently used blobs, running downloads, irreplaceable blobs. [`super::reserve`] decides how
-//! much and how far. A thread measures the disk, and does so every second near the reserve. It evicts no counted copy of
-//! an import: it only states the [`RoomDemand`], for which the node hands such copies over and releases them.
+//! The stores keep one reserve free together, and evict for it in one order: the quarantine,
+//! abandoned downloads, unverified files, the least recently used blobs, running downloads,
+//! irreplaceable blobs. [`super::reserve`] decides how much and how far. A thread measures the
+//! disk, and does so every second near the reserve. It evicts no counted copy of an import: it only
+//! states the [`RoomDemand`], for which the node hands such copies over and releases them.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -79,7 +80,8 @@ impl SharedDisk {
         self.stores.all()
     }
 
-    /// The bytes to free before a file of `size` bytes fits. No other file is admitted while the guard lives.
+    /// The bytes to free before a file of `size` bytes fits. No other file is admitted while the
+    /// guard lives.
     pub(super) fn admit(&self, size: u64) -> io::Result<(u64, MutexGuard<'_, ()>)> {
         let admission = self.admission.lock();
         let needed = footprint(size).saturating_add(self.stores.sum(Ledger::unallocated));
@@ -222,7 +224,8 @@ pub(super) fn full(
 }
 
 impl StoreInner {
-    /// Cancels the largest running download. Its clients retry, and the content is then passed through.
+    /// Cancels the largest running download. Its clients retry, and the content is then passed
+    /// through.
     fn cancel_download(&self) -> Option<u64> {
         let live = self.ledger.lock().live();
         let mut live: Vec<_> = live.iter().filter_map(Weak::upgrade).collect();

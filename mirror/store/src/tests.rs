@@ -103,7 +103,8 @@ async fn put(store: &ContentStore, length: u64, seed: u8) -> Digest {
     digest
 }
 
-/// The thread that has written a piece keeps the download open while it hashes. This closes it after that thread.
+/// The thread that has written a piece keeps the download open while it hashes. This closes it
+/// after that thread.
 async fn abandon(partial: PartialContent) {
     while Arc::strong_count(&partial.shared) > 1 {
         tokio::task::yield_now().await;

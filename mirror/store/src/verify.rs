@@ -12,8 +12,8 @@ use crate::piece_maps::HashedPieces;
 const MAX_INLINE: u64 = 32 << 10;
 
 impl StoredContent {
-    /// Reads all of a small content, such as a manifest. Corrupt content is quarantined, and fails with
-    /// [`StoreError::Mismatch`].
+    /// Reads all of a small content, such as a manifest. Corrupt content is quarantined, and fails
+    /// with [`StoreError::Mismatch`].
     pub async fn read_verified(&self) -> Result<Bytes, StoreError> {
         if let Some(bytes) = self.read_inline().filter(|it| self.digest().matches(it)) {
             return Ok(bytes.into());
@@ -52,8 +52,8 @@ impl StoredContent {
         disk::read_cached(self.file(), &mut bytes, 0).then_some(bytes)
     }
 
-    /// The hashes of all pieces, if the whole content has its digest. Fails like [`StoredContent::read_verified`]. A
-    /// file whose digest is unknown counts as unreadable.
+    /// The hashes of all pieces, if the whole content has its digest. Fails like
+    /// [`StoredContent::read_verified`]. A file whose digest is unknown counts as unreadable.
     pub async fn verified_hashes(&self) -> Result<HashedPieces, StoreError> {
         let geometry = Geometry::of(self.size());
         let mut hashed = HashedPieces::new(self.digest(), self.size());

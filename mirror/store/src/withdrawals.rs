@@ -1,5 +1,5 @@
-//! What upstream has refused or reported as missing, and when. A withdrawal outranks older records, those of other
-//! nodes too, so it is also kept for names that this node never held.
+//! What upstream has refused or reported as missing, and when. A withdrawal outranks older records,
+//! those of other nodes too, so it is also kept for names that this node never held.
 //!
 //! The `target` of a withdrawal is `None` for the whole repository.
 //!
@@ -22,7 +22,8 @@ const MAX_WITHDRAWALS: usize = 10_000;
 
 type WithdrawalKey = (Repository, Option<ResolveTarget>);
 
-/// Ordered as they are dropped: first those of names that were never held, of which a client can cause any number.
+/// Ordered as they are dropped: first those of names that were never held, of which a client can
+/// cause any number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct WithdrawalRecord {
     was_held: bool,
@@ -55,8 +56,8 @@ impl ContentStore {
             .collect()
     }
 
-    /// Records that upstream refused `target` at `at_ms`. If that outdates a record of this node, waits until it is
-    /// durable, and returns true.
+    /// Records that upstream refused `target` at `at_ms`. If that outdates a record of this node,
+    /// waits until it is durable, and returns true.
     pub async fn withdraw(
         &self,
         repository: &Repository,
@@ -101,7 +102,8 @@ impl ContentStore {
         outdates
     }
 
-    /// Records that upstream served `target` at `at_ms`. Returns false if upstream has refused it since.
+    /// Records that upstream served `target` at `at_ms`. Returns false if upstream has refused it
+    /// since.
     pub fn reinstate(
         &self,
         repository: &Repository,

@@ -1,7 +1,7 @@
-//! Records the contents of which clients have received bytes that turned out wrong. A client may keep those bytes and
-//! request only the rest, also after a restart of this process.
-//! A node refuses to resume such content for a week, and refuses ranges that end before its end for ten minutes, since it
-//! cannot tell a client that resumes from one that reads a part.
+//! Records the contents of which clients have received bytes that turned out wrong. A client may
+//! keep those bytes and request only the rest, also after a restart of this process. A node refuses
+//! to resume such content for a week, and refuses ranges that end before its end for ten minutes,
+//! since it cannot tell a client that resumes from one that reads a part.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ const MAX_RECORDS: usize = 1024;
 /// The key of the records in the index.
 const KEY: &[u8] = b"wrong bytes";
 
-/// Contents with Unix milliseconds, the oldest first. They are in memory too, since a full disk takes no record.
+/// Contents with Unix milliseconds, the oldest first. They are in memory too, since a full disk
+/// takes no record.
 #[derive(Debug)]
 pub(super) struct WrongBytesRecords(Mutex<Vec<(Digest, u64)>>);
 

@@ -23,8 +23,8 @@ pub const MAX_REGISTRY: usize = 128;
 const MAX_VERSION: usize = 64;
 /// Longer error messages are cut.
 const MAX_MESSAGE: usize = 256;
-/// Error messages are sent while the figures stay within this many bytes. Managers refuse keep-alives above 8 KiB, and
-/// reports and shortcomings can take 6,000 bytes.
+/// Error messages are sent while the figures stay within this many bytes. Managers refuse
+/// keep-alives above 8 KiB, and reports and shortcomings can take 6,000 bytes.
 const MAX_ENCODED_BYTES: usize = 2000;
 /// The names of open repositories take at most this many of those bytes.
 const MAX_OPEN_BYTES: usize = 1000;
@@ -208,7 +208,8 @@ fn listed_within(names: &[String], unlisted: u32, room: usize) -> (Vec<String>, 
     (listed, unlisted.saturating_add(others))
 }
 
-/// Drops error messages until the figures fit their [`MAX_ENCODED_BYTES`]. The manager keeps those that it has received.
+/// Drops error messages until the figures fit their [`MAX_ENCODED_BYTES`]. The manager keeps those
+/// that it has received.
 fn drop_oldest_errors(figures: &mut wire::Figures) {
     while figures.encoded_len() > MAX_ENCODED_BYTES {
         let errors = figures.upstreams.iter_mut().map(|one| &mut one.last_error);

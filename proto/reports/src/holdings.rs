@@ -101,7 +101,8 @@ pub struct HeldImageBlob {
     pub config: bool,
 }
 
-/// The manifests and indexes in containerd's content folder, whether or not they came through the mirror.
+/// The manifests and indexes in containerd's content folder, whether or not they came through the
+/// mirror.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RuntimeImages {
     /// False if the node does not read such a folder.
@@ -122,7 +123,8 @@ pub struct RuntimeChanges {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RuntimeCopy {
     Absent,
-    /// The manifest and the configuration. containerd has discarded the unpacked layers, or has not finished its pull.
+    /// The manifest and the configuration. containerd has discarded the unpacked layers, or has not
+    /// finished its pull.
     WithoutLayers,
     Whole,
 }

@@ -1,9 +1,10 @@
 //! The images that an operator has imported: their names, and the content that each consists of.
 //!
-//! Every node has the whole [`ImportList`], and takes changes from the manager or, without one, from other nodes. Of two
-//! versions of an entry the later one wins, and a removal is such a version. Only a removal takes content from an entry. So
-//! lists agree in whatever order changes arrive. [`ImportLists`] also keeps the entries that a manager has lost.
-//! The same JSON is sent to the API, exchanged between processes and stored.
+//! Every node has the whole [`ImportList`], and takes changes from the manager or, without one,
+//! from other nodes. Of two versions of an entry the later one wins, and a removal is such a
+//! version. Only a removal takes content from an entry. So lists agree in whatever order changes
+//! arrive. [`ImportLists`] also keeps the entries that a manager has lost. The same JSON is sent to
+//! the API, exchanged between processes and stored.
 
 pub mod holders;
 mod list;

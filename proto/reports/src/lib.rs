@@ -1,8 +1,9 @@
-//! What nodes report to the manager, and the orders that they get from it: pulls, holdings, figures, outages, imports and
-//! pre-pulls. Pure.
+//! What nodes report to the manager, and the orders that they get from it: pulls, holdings,
+//! figures, outages, imports and pre-pulls. Pure.
 //!
-//! The rules of [`darner_proto`] apply: a message that passed its parser needs no second check. [`outage`] also has the choice of a
-//! tag's record in an outage, which mirrors and the manager's forecast share.
+//! The rules of [`darner_proto`] apply: a message that passed its parser needs no second check.
+//! [`outage`] also has the choice of a tag's record in an outage, which mirrors and the manager's
+//! forecast share.
 
 pub mod figures;
 pub mod holdings;

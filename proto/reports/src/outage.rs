@@ -1,4 +1,5 @@
-//! What nodes tell each other in a registry outage, the rules that choose among their answers, and the reports for the forecast.
+//! What nodes tell each other in a registry outage, the rules that choose among their answers, and
+//! the reports for the forecast.
 //!
 //! | module | its job |
 //! |---|---|

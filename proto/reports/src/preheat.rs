@@ -47,7 +47,8 @@ pub enum OrderTarget {
         tag: Option<Tag>,
     },
     File(FileUrl),
-    /// No content: the host reports what this tag means now, or no manifest if the registry has no such tag.
+    /// No content: the host reports what this tag means now, or no manifest if the registry has no
+    /// such tag.
     TagCheck(ImageName),
 }
 
@@ -86,7 +87,8 @@ pub struct OrderProgress {
     pub in_transfer: Vec<BlobInTransfer>,
     /// The digest of the image's manifest; `None` until it is known, and for files.
     pub manifest: Option<Digest>,
-    /// The manifest that lists the host's layers. It differs from `manifest` if that is an index. `None` also for models.
+    /// The manifest that lists the host's layers. It differs from `manifest` if that is an index.
+    /// `None` also for models.
     pub platform_manifest: Option<Digest>,
     pub stage: OrderStage,
 }
@@ -113,8 +115,8 @@ pub enum OrderOutcome {
 }
 
 impl OrderTarget {
-    /// The name that containers use: a runtime that has pulled an image by digest does not find it by tag. `None` for
-    /// files and models, which no runtime unpacks.
+    /// The name that containers use: a runtime that has pulled an image by digest does not find it
+    /// by tag. `None` for files and models, which no runtime unpacks.
     pub fn runtime_name(&self) -> Option<ImageName> {
         let Self::Image { image, tag, .. } = self else {
             return None;

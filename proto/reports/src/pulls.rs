@@ -1,7 +1,8 @@
 //! Records of pulls, totals of traffic, and what fills a disk.
 //!
-//! A node reports them to the manager (`pulls.proto`), and serves them as JSON at [`PULLS_PATH`] and [`DISK_PATH`]. The
-//! manager's API uses the same JSON. Records may be dropped; totals are kept apart from them, and stay exact.
+//! A node reports them to the manager (`pulls.proto`), and serves them as JSON at [`PULLS_PATH`]
+//! and [`DISK_PATH`]. The manager's API uses the same JSON. Records may be dropped; totals are kept
+//! apart from them, and stay exact.
 
 mod disk;
 mod json;

@@ -23,7 +23,8 @@ pub struct Shortcoming {
     pub reason: String,
 }
 
-/// Whether what `part` reports is only a note. A busy node is often short of CPU time, and its pulls still succeed.
+/// Whether what `part` reports is only a note. A busy node is often short of CPU time, and its
+/// pulls still succeed.
 pub fn is_note(part: &str) -> bool {
     ["cpu", UNPACK_UNSUITABLE, UNPACK_CPU].contains(&part)
 }

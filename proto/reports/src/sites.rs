@@ -1,4 +1,5 @@
-//! What a relay knows about each of its sites. It sends this to the manager with its reports of pulls (`pulls.proto`).
+//! What a relay knows about each of its sites. It sends this to the manager with its reports of
+//! pulls (`pulls.proto`).
 
 use std::time::Duration;
 

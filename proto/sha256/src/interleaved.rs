@@ -1,4 +1,5 @@
-//! Two segments with the SHA extensions of x86. One segment's instruction runs while the other's result is pending.
+//! Two segments with the SHA extensions of x86. One segment's instruction runs while the other's
+//! result is pending.
 
 use std::arch::x86_64::{
     __m128i, _mm_add_epi32, _mm_alignr_epi8, _mm_extract_epi32, _mm_set_epi64x, _mm_setr_epi32,
@@ -39,7 +40,8 @@ pub(crate) fn advance(states: &mut [HashState], blocks: &[Block]) {
     states.copy_from_slice(&[unpack(packed[0]), unpack(packed[1])]);
 }
 
-/// Without this the compiler puts all rounds of one block before those of the other, to save registers.
+/// Without this the compiler puts all rounds of one block before those of the other, to save
+/// registers.
 #[inline(always)]
 fn keep_in_step([first, second]: &mut [PackedState; 2]) {
     // SAFETY: There is no instruction.

@@ -1,10 +1,13 @@
-//! SHA-256 from one internal state to the next (FIPS 180-4), for one stream or for several side by side.
+//! SHA-256 from one internal state to the next (FIPS 180-4), for one stream or for several side by
+//! side.
 //!
-//! Each round of SHA-256 waits for the one before, so one stream leaves most of a core idle. Segments whose first
-//! states are known are independent, and can share the core. [`Kernel`] names the ways to do that.
+//! Each round of SHA-256 waits for the one before, so one stream leaves most of a core idle.
+//! Segments whose first states are known are independent, and can share the core. [`Kernel`] names
+//! the ways to do that.
 //!
-//! This is the product's only crate with `unsafe`, in three places: a call into aws-lc, whose Rust interface hides the
-//! state; the call of a function that needs an extension of the CPU; and an empty `asm!` that orders instructions.
+//! This is the product's only crate with `unsafe`, in three places: a call into aws-lc, whose Rust
+//! interface hides the state; the call of a function that needs an extension of the CPU; and an
+//! empty `asm!` that orders instructions.
 
 #[cfg(target_arch = "x86_64")]
 mod interleaved;
@@ -59,7 +62,8 @@ impl HashState {
             return;
         }
         CPU_DETECTION.call_once(aws_lc_sys::init);
-        // SAFETY: The function updates eight words and reads this many blocks, at any alignment. It keeps no pointer.
+        // SAFETY: The function updates eight words and reads this many blocks, at any alignment. It
+        // keeps no pointer.
         unsafe {
             aws_lc_sys::SHA256_TransformBlocks(
                 self.0.as_mut_ptr(),
@@ -125,7 +129,8 @@ impl Kernel {
         }
     }
 
-    /// Cuts `blocks` into equal segments, one for each state, and advances each state by its segment.
+    /// Cuts `blocks` into equal segments, one for each state, and advances each state by its
+    /// segment.
     ///
     /// # Panics
     /// The CPU lacks the kernel, or the blocks cannot be divided evenly.
@@ -143,7 +148,8 @@ impl Kernel {
                 (Self::Avx2, 8..) => (8, vector::advance_avx2::<8>),
                 _ => (1, |states, blocks| states[0].advance(blocks)),
             };
-            // SAFETY: Each function needs only the extensions that `is_available` has found for its kernel.
+            // SAFETY: Each function needs only the extensions that `is_available` has found for its
+            // kernel.
             unsafe { advance(&mut states[..lanes], &blocks[..lanes * length]) };
             (states, blocks) = (&mut states[lanes..], &blocks[lanes * length..]);
         }

@@ -1,7 +1,8 @@
 //! One segment in each lane of a vector, for CPUs without SHA extensions.
 //!
-//! The code has no intrinsics: the compiler turns each loop over the lanes into vector instructions. So AVX2 and AVX-512
-//! share one source, which any machine can test. The benchmark `stages` shows whether a new compiler still vectorises it.
+//! The code has no intrinsics: the compiler turns each loop over the lanes into vector
+//! instructions. So AVX2 and AVX-512 share one source, which any machine can test. The benchmark
+//! `stages` shows whether a new compiler still vectorises it.
 
 use crate::{Block, HashState, ROUND_CONSTANTS};
 

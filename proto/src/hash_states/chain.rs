@@ -60,7 +60,8 @@ impl DigestChain {
         self.position
     }
 
-    /// Passes over the next piece if its evidence continues the chain. Otherwise the caller must hash its bytes.
+    /// Passes over the next piece if its evidence continues the chain. Otherwise the caller must
+    /// hash its bytes.
     pub fn skip(&mut self, evidence: &PieceEvidence) -> bool {
         let ChainHash::Recording(recorder) = &mut self.hash else {
             return false;

@@ -20,7 +20,8 @@ pub struct StateTable {
 #[derive(Debug)]
 struct KnownRuns {
     by_number: Vec<Option<(StateRun, RunOrigin)>>,
-    /// The numbers of the runs for children, in order of arrival. Each is listed at most once for each origin.
+    /// The numbers of the runs for children, in order of arrival. Each is listed at most once for
+    /// each origin.
     announced: Vec<u32>,
 }
 
@@ -28,7 +29,8 @@ struct KnownRuns {
 enum RunOrigin {
     Untrusted,
     Trusted,
-    /// Computed from pieces of other nodes. This node must not sign it before the digest has matched.
+    /// Computed from pieces of other nodes. This node must not sign it before the digest has
+    /// matched.
     Computed,
     /// Computed from pieces that this node has read upstream.
     Vouched,
@@ -89,8 +91,8 @@ impl StateTable {
         }
     }
 
-    /// Checks a piece from a parent; `None` if it is wrong. It must match trusted states, or else its hash in `run`.
-    /// With `needs_hash` only the hash counts.
+    /// Checks a piece from a parent; `None` if it is wrong. It must match trusted states, or else
+    /// its hash in `run`. With `needs_hash` only the hash counts.
     pub fn check(
         &self,
         index: u32,
@@ -109,7 +111,8 @@ impl StateTable {
         })
     }
 
-    /// Continues `chain` with a piece that it could not skip. States may have arrived since the piece did.
+    /// Continues `chain` with a piece that it could not skip. States may have arrived since the
+    /// piece did.
     pub fn hash_piece(&self, chain: &mut DigestChain, index: u32, piece: &[u8]) {
         if !self
             .examine(index, piece)
@@ -143,8 +146,9 @@ impl StateTable {
             .cloned()
     }
 
-    /// Takes the runs that the download's chain has completed. They replace all but equal ones with a trusted signature.
-    /// Returns whether children can now be sent states that this node vouches for.
+    /// Takes the runs that the download's chain has completed. They replace all but equal ones with
+    /// a trusted signature. Returns whether children can now be sent states that this node vouches
+    /// for.
     pub fn record(&self, chain: &mut DigestChain) -> bool {
         let mut has_vouched = false;
         for (run, is_vouched) in chain.take_runs() {
@@ -190,7 +194,8 @@ impl StateTable {
             .collect()
     }
 
-    /// All runs. They are the blob's true states once the whole chain is recorded, and its digest has matched.
+    /// All runs. They are the blob's true states once the whole chain is recorded, and its digest
+    /// has matched.
     pub fn runs(&self) -> Vec<StateRun> {
         self.known
             .lock()

@@ -53,7 +53,8 @@ impl Receiver {
         }
     }
 
-    /// Whether the digest matches, and how many pieces the chain could not skip; or the first piece that is refused.
+    /// Whether the digest matches, and how many pieces the chain could not skip; or the first piece
+    /// that is refused.
     fn receive(&self, bytes: &[u8]) -> Result<(bool, usize), u32> {
         let (mut chain, mut serial) = (DigestChain::new(&self.digest, bytes.len() as u64), 0);
         for (index, piece) in (0..).zip(bytes.chunks(PIECE)) {
@@ -210,7 +211,8 @@ fn false_bytes_with_consistent_states_never_have_the_digest() {
     };
     assert_eq!(receive(&states, false), Err(9));
     assert_eq!(receive(&states, true), Ok((false, 0)));
-    // Each piece matches its run, and the last run ends at the digest. Only two neighbours disagree.
+    // Each piece matches its run, and the last run ends at the digest. Only two neighbours
+    // disagree.
     states[2] = states_of(&bytes).remove(2);
     assert_eq!(receive(&states, true), Ok((false, 2)));
 }

@@ -1,8 +1,8 @@
 //! Writes a name of the hub as one component of a repository's name.
 //!
-//! The name is written in lower case. `--` and a bit mask of its capitals follow, if it has any: `Llama-3` is `llama-3--1`.
-//! If a repository's name cannot have its punctuation, that is spelled with `z`, and the mask begins with `0`: `A_-_b` is
-//! `azuzhzub--01`.
+//! The name is written in lower case. `--` and a bit mask of its capitals follow, if it has any:
+//! `Llama-3` is `llama-3--1`. If a repository's name cannot have its punctuation, that is spelled
+//! with `z`, and the mask begins with `0`: `A_-_b` is `azuzhzub--01`.
 
 use crate::name::RepositoryName;
 
@@ -22,7 +22,8 @@ pub(super) fn name(text: &str) -> Option<String> {
     plain(text).or_else(|| spelled(text))
 }
 
-/// A branch, tag or commit; `None` if git has no such names, or if it would read as percent-encoded.
+/// A branch, tag or commit; `None` if git has no such names, or if it would read as
+/// percent-encoded.
 pub(super) fn revision(text: &str) -> Option<String> {
     let is_allowed = |byte: u8| !byte.is_ascii_control() && !b" ~^:?*[\\%".contains(&byte);
     let text = text.bytes().all(is_allowed).then_some(text)?;

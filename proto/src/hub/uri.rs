@@ -13,8 +13,8 @@ pub struct HubUri {
     pub path: String,
 }
 
-/// Splits the segments of a path into those of the revision at its start, and the rest. Only the hub's own references
-/// have slashes that are not percent-encoded.
+/// Splits the segments of a path into those of the revision at its start, and the rest. Only the
+/// hub's own references have slashes that are not percent-encoded.
 pub fn split_revision<'a, 'b>(segments: &'a [&'b str]) -> (&'a [&'b str], &'a [&'b str]) {
     segments.split_at(match segments {
         ["refs", "pr" | "convert", _, ..] => 3,

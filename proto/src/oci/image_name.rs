@@ -13,8 +13,9 @@ const DEFAULT_TAG: &str = "latest";
 
 /// An image: `[registry/]repository[:tag][@digest]`, or a model: `hf://team/model[@revision]`.
 ///
-/// As in Docker, a first component without a dot or a port is not a registry, and the registry is Docker Hub then.
-/// A model is an image of the registry that stands for the hub: see [`crate::hub`].
+/// As in Docker, a first component without a dot or a port is not a registry, and the registry is
+/// Docker Hub then. A model is an image of the registry that stands for the hub: see
+/// [`crate::hub`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageName {
     pub repository: Repository,
@@ -24,7 +25,8 @@ pub struct ImageName {
     tag_beside_digest: Option<Tag>,
 }
 
-/// A name split into its parts, with what was left out filled in. The parts are not checked yet, and may contain `*`.
+/// A name split into its parts, with what was left out filled in. The parts are not checked yet,
+/// and may contain `*`.
 #[derive(Debug)]
 pub(crate) struct NameParts<'a> {
     pub registry: String,
@@ -101,7 +103,8 @@ impl ImageName {
         }
     }
 
-    /// The image that stands for a revision on the hub; `None` for the few names that cannot be written as one.
+    /// The image that stands for a revision on the hub; `None` for the few names that cannot be
+    /// written as one.
     pub fn of_model(revision: &Revision) -> Option<Self> {
         let name = format!("{}/{}", hub::REGISTRY, revision.name()?);
         name.parse().ok()

@@ -10,7 +10,8 @@ pub const MAX_MANIFESTS: usize = 512;
 /// Platforms that a message lists.
 const MAX_OFFERED: usize = 32;
 
-/// Yields the manifests to read, depth first. For one platform, the first image among them is the one to take.
+/// Yields the manifests to read, depth first. For one platform, the first image among them is the
+/// one to take.
 #[derive(Debug)]
 pub struct IndexWalk {
     /// `None` for all platforms.
@@ -79,8 +80,9 @@ impl IndexWalk {
         Some(entry)
     }
 
-    /// The remaining entries for the same machines as `taken`. An index may list a platform with gzip, zstd and EROFS: containerd
-    /// reads all those manifests, and each runtime takes the layers of another.
+    /// The remaining entries for the same machines as `taken`. An index may list a platform with
+    /// gzip, zstd and EROFS: containerd reads all those manifests, and each runtime takes the
+    /// layers of another.
     pub fn alternatives_to(&self, taken: &Platform) -> Vec<Descriptor> {
         let entries = self.pending.iter().rev().map(|it| &it.0);
         let alike = entries.filter(|it| it.platform.as_ref().is_some_and(|it| it.is_alike(taken)));
@@ -93,7 +95,8 @@ impl IndexWalk {
     }
 }
 
-/// The entries that run on `machine`, the best first, and then those without a platform. Equals keep their order.
+/// The entries that run on `machine`, the best first, and then those without a platform. Equals
+/// keep their order.
 fn candidates<'a>(index: &'a Manifest, machine: &Platform) -> Vec<&'a Descriptor> {
     let ranked = index.manifests().filter_map(|entry| match &entry.platform {
         Some(platform) => Some((platform.rank_on(machine)?, entry)),

@@ -1,7 +1,7 @@
 //! Manifests and indexes of OCI and of Docker's schema 2.
 //!
-//! [`ManifestShape`] tells whether bytes are a manifest at all: a mirror serves those too whose entries it cannot read.
-//! [`Manifest`] has the entries.
+//! [`ManifestShape`] tells whether bytes are a manifest at all: a mirror serves those too whose
+//! entries it cannot read. [`Manifest`] has the entries.
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -33,7 +33,8 @@ pub struct Manifest {
     pub is_index: bool,
     /// In their order, the configuration first.
     pub entries: Vec<Descriptor>,
-    /// Why an entry was left out, such as for a digest of an unknown algorithm; `None` if all are there.
+    /// Why an entry was left out, such as for a digest of an unknown algorithm; `None` if all are
+    /// there.
     pub left_out: Option<Invalid>,
 }
 
@@ -98,7 +99,8 @@ fn invalid(why: impl Into<String>) -> Invalid {
 }
 
 impl<Config: DeserializeOwned, List: DeserializeOwned> ManifestJson<Config, List> {
-    /// The types have a fixed depth, and serde skips unknown fields without recursion. So the size bounds the work.
+    /// The types have a fixed depth, and serde skips unknown fields without recursion. So the size
+    /// bounds the work.
     fn parse(bytes: &[u8]) -> Result<Self, Invalid> {
         if bytes.len() > MAX_MANIFEST {
             return Err(invalid("it is larger than 4 MiB"));
@@ -155,7 +157,8 @@ impl ManifestShape {
 }
 
 impl Manifest {
-    /// An ambiguous document is refused, so that one reader's image cannot be another's index (CVE-2021-41190).
+    /// An ambiguous document is refused, so that one reader's image cannot be another's index
+    /// (CVE-2021-41190).
     pub fn parse(bytes: &[u8]) -> Result<Self, Invalid> {
         let json = ManifestJson::<DescriptorJson, Vec<DescriptorJson>>::parse(bytes)?;
         let is_index = json.manifests.is_some();

@@ -94,19 +94,22 @@ impl Platform {
         self.rank_on(machine).is_some()
     }
 
-    /// Whether an image for this platform serves the machines of one for `other`, with their own architecture.
+    /// Whether an image for this platform serves the machines of one for `other`, with their own
+    /// architecture.
     pub fn can_replace(&self, other: &Self) -> bool {
         self.runs_on(other) && self.processor().architecture == other.processor().architecture
     }
 
-    /// Whether both are for the same machines. A runtime then chooses between their images by compression or by its snapshotter.
+    /// Whether both are for the same machines. A runtime then chooses between their images by
+    /// compression or by its snapshotter.
     pub fn is_alike(&self, other: &Self) -> bool {
         self.os.eq_ignore_ascii_case(&other.os)
             && self.os_version == other.os_version
             && self.processor() == other.processor()
     }
 
-    /// How well an image for this platform suits `machine`: the lowest is the best, and `None` does not run.
+    /// How well an image for this platform suits `machine`: the lowest is the best, and `None` does
+    /// not run.
     pub(super) fn rank_on(&self, machine: &Self) -> Option<(usize, bool)> {
         if !self.os.eq_ignore_ascii_case(&machine.os) {
             return None;
@@ -155,7 +158,8 @@ impl Processor {
         }
     }
 
-    /// The processors whose programs this one runs, the best first: itself, its older versions, its 32-bit form.
+    /// The processors whose programs this one runs, the best first: itself, its older versions, its
+    /// 32-bit form.
     fn runnable(self) -> Vec<Self> {
         let ProcessorVariant::Version(major, minor) = self.variant else {
             return vec![self];

@@ -1,4 +1,5 @@
-//! Signed manifests of Docker's schema 1. Their digest is that of their *payload*: the document without its signatures.
+//! Signed manifests of Docker's schema 1. Their digest is that of their *payload*: the document
+//! without its signatures.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -32,7 +33,8 @@ pub fn manifest_digest(stored: Digest, media_type: &str, bytes: &[u8]) -> Digest
     payload.flatten().map_or(stored, |it| Digest::sha256(&it))
 }
 
-/// The bytes whose digest names a signed manifest; `None` for every other document. Clients check the signatures.
+/// The bytes whose digest names a signed manifest; `None` for every other document. Clients check
+/// the signatures.
 pub fn signed_payload(bytes: &[u8]) -> Option<Vec<u8>> {
     if ManifestShape::of(bytes)?.media_type() != Some(SCHEMA1_SIGNED) {
         return None;

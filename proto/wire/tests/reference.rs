@@ -1,5 +1,5 @@
-//! Generates `src/generated.rs` from the `.proto` files. The file is committed, so that a build needs no Protobuf compiler.
-//! After a change to a `.proto` file: `./test generate`.
+//! Generates `src/generated.rs` from the `.proto` files. The file is committed, so that a build
+//! needs no Protobuf compiler. After a change to a `.proto` file: `./test generate`.
 
 use std::fs;
 
@@ -19,7 +19,8 @@ fn the_generated_code_matches_the_proto_files() -> Result<(), Box<dyn std::error
     ];
     let output = tempfile::tempdir()?;
     let descriptors = protox::compile(files, ["."])?;
-    // Nodes store this message in their last configuration. A missing field has its default, as on the wire.
+    // Nodes store this message in their last configuration. A missing field has its default, as on
+    // the wire.
     let stored = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
     tonic_prost_build::configure()
         .out_dir(output.path())

@@ -1,14 +1,17 @@
-//! Finds out at the start of a pull whether a busy node would give this process enough CPU time. Blocks.
+//! Finds out at the start of a pull whether a busy node would give this process enough CPU time.
+//! Blocks.
 //!
-//! In a pod, that depends on the CPU requests of all busy pods, which the process cannot see. So it tries: for a moment, it
-//! uses all the CPU time that it gets. It has locked and downloaded nothing yet, so giving up then delays the pull by no more.
+//! In a pod, that depends on the CPU requests of all busy pods, which the process cannot see. So it
+//! tries: for a moment, it uses all the CPU time that it gets. It has locked and downloaded nothing
+//! yet, so giving up then delays the pull by no more.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// About twenty of the kernel's time slices. A waking thread gets the first one, however low its weight is.
+/// About twenty of the kernel's time slices. A waking thread gets the first one, however low its
+/// weight is.
 const TRIAL: Duration = Duration::from_millis(60);
 /// One thread cannot show more.
 const MAX_CORES: f64 = 0.9;

@@ -1,8 +1,9 @@
 //! Reads the entries of a tar archive. Pure.
 //!
-//! A diffID names the archive's bytes, so a reader that understood them differently from containerd would run other files
-//! under the same name. Libraries differ in just such cases. This reader accepts the ustar, PAX and GNU forms that image
-//! builders write, gives them the meaning that Go's `archive/tar` does, and refuses everything else.
+//! A diffID names the archive's bytes, so a reader that understood them differently from containerd
+//! would run other files under the same name. Libraries differ in just such cases. This reader
+//! accepts the ustar, PAX and GNU forms that image builders write, gives them the meaning that Go's
+//! `archive/tar` does, and refuses everything else.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -48,7 +49,8 @@ pub(crate) struct TarEntry {
     pub(crate) modified: Duration,
     pub(crate) accessed: Duration,
     pub(crate) extended_attributes: Attributes,
-    /// Whether `mkfs.erofs`, which has a reader of its own, would read the entry differently or refuse it.
+    /// Whether `mkfs.erofs`, which has a reader of its own, would read the entry differently or
+    /// refuse it.
     pub(crate) is_ambiguous: bool,
     pub(crate) size: u64,
 }
@@ -99,7 +101,8 @@ impl<R: BufRead> TarReader<R> {
                 b'x' => records = parse_records(&self.extension(entry.size)?)?,
                 b'g' => {
                     let records = parse_records(&self.extension(entry.size)?)?;
-                    // `mkfs.erofs` applies them to all later entries. `git archive` writes this one.
+                    // `mkfs.erofs` applies them to all later entries. `git archive` writes this
+                    // one.
                     entry.is_ambiguous |= records.keys().any(|key| key != b"comment");
                     entry.apply(records)?;
                     entry.kind = TarKind::GlobalHeader;
@@ -279,8 +282,8 @@ fn parse_header(block: &[u8; BLOCK]) -> Result<TarEntry> {
     Ok(entry)
 }
 
-/// `mkfs.erofs` skips an entry without a type, takes GNU's times for a part of the name, leaves the last bytes out of the checksum, keeps
-/// negative times, and refuses some empty numbers.
+/// `mkfs.erofs` skips an entry without a type, takes GNU's times for a part of the name, leaves the
+/// last bytes out of the checksum, keeps negative times, and refuses some empty numbers.
 fn is_ambiguous_header(block: &[u8; BLOCK]) -> bool {
     let begins_number = |at: usize| {
         block[at..at + 8]

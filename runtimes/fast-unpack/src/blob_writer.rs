@@ -1,13 +1,16 @@
 //! Makes a layer's download a blob of containerd.
 //!
-//! The writer holds containerd's own ingest for the layer open, which keeps all other writers away. It sends no data there, but writes
-//! [the ingest's file](crate::content_files), and links that into the content store. With the default sharing policy, containerd
-//! then takes the blob for one of another namespace, and commits it without reading it. containerd could also resume the complete
-//! file, but would hash it under the write lock of its database.
+//! The writer holds containerd's own ingest for the layer open, which keeps all other writers away.
+//! It sends no data there, but writes [the ingest's file](crate::content_files), and links that
+//! into the content store. With the default sharing policy, containerd then takes the blob for one
+//! of another namespace, and commits it without reading it. containerd could also resume the
+//! complete file, but would hash it under the write lock of its database.
 //!
-//! Where that route is closed, the bytes pass through gRPC, which takes a quarter of a pull's CPU time.
+//! Where that route is closed, the bytes pass through gRPC, which takes a quarter of a pull's CPU
+//! time.
 //!
-//! A writer outlives a job that is cancelled. So no write ends after the ingest is unlocked, and a complete layer is still committed.
+//! A writer outlives a job that is cancelled. So no write ends after the ingest is unlocked, and a
+//! complete layer is still committed.
 
 use std::fs::File;
 use std::io;
@@ -30,7 +33,8 @@ const SYNC_STEP: u64 = 8 << 20;
 /// containerd's garbage collection removes a link that its database does not know yet.
 const MAX_LINKS: usize = 5;
 
-/// Each route returns whether the blob has got the label with its diffID. An ingest stays if `chunks` end early.
+/// Each route returns whether the blob has got the label with its diffID. An ingest stays if
+/// `chunks` end early.
 #[derive(Debug)]
 pub(crate) struct BlobWriter {
     pub(crate) ingest: ContentWriter,
@@ -93,8 +97,8 @@ impl BlobWriter {
             (Ok(checked), Ok(())) => checked,
             (Err(error), _) | (_, Err(error)) => return self.discard(error).await,
         };
-        // If containerd has restarted, the file may have another writer. The first check leaves that writer its file, and the
-        // second proves that there has been none.
+        // If containerd has restarted, the file may have another writer. The first check leaves
+        // that writer its file, and the second proves that there has been none.
         self.ingest.check_open().await?;
         let mut taken = checked.take_out().context("cannot move the layer")?;
         self.ingest.check_open().await?;
@@ -111,7 +115,8 @@ impl BlobWriter {
         Ok(has_diff_id)
     }
 
-    /// A second writer for the same reference needs no lock if it finds the blob. Its commit ends the ingest in containerd's database.
+    /// A second writer for the same reference needs no lock if it finds the blob. Its commit ends
+    /// the ingest in containerd's database.
     async fn commit(&mut self, taken: &mut TakenFile) -> Result<bool> {
         let (digest, size) = (self.layer.blob.digest, self.layer.blob.size);
         for _ in 0..MAX_LINKS {
@@ -129,7 +134,8 @@ impl BlobWriter {
         bail!("containerd does not find the layer in its content directory")
     }
 
-    /// containerd must resume neither wrong bytes, nor those that a failed sync has left only in memory.
+    /// containerd must resume neither wrong bytes, nor those that a failed sync has left only in
+    /// memory.
     async fn discard(mut self, error: anyhow::Error) -> Result<bool> {
         self.ingest.discard().await?;
         self.ingest.close().await?;

@@ -1,12 +1,17 @@
-//! Decides which images are unpacked at once, and whether a layer is unpacked by its job, another job or containerd. Pure.
+//! Decides which images are unpacked at once, and whether a layer is unpacked by its job, another
+//! job or containerd. Pure.
 //!
-//! From containerd 2.1 all pulls share a few download slots, and each delayed config holds one. So there is one *place* fewer
-//! than there are slots. An image that finds no place may hold the last slot for a short time, in two cases:
+//! From containerd 2.1 all pulls share a few download slots, and each delayed config holds one. So
+//! there is one *place* fewer than there are slots. An image that finds no place may hold the last
+//! slot for a short time, in two cases:
 //!
-//! - It is much larger than a running image. It then starts at once, and the smaller one has that time to finish.
-//! - It shares layers with a running image. It then waits for them, since containerd would unpack them a second time.
+//! - It is much larger than a running image. It then starts at once, and the smaller one has that
+//!   time to finish.
+//! - It shares layers with a running image. It then waits for them, since containerd would unpack
+//!   them a second time.
 //!
-//! A job *claims* the layers that it unpacks. It loses a claim when containerd begins the same layer for another pull.
+//! A job *claims* the layers that it unpacks. It loses a claim when containerd begins the same
+//! layer for another pull.
 
 #[cfg(test)]
 mod tests;
@@ -21,7 +26,8 @@ use tokio::time::Instant;
 pub const MAX_PLACES: usize = 8;
 /// An image displaces one that is smaller by this factor.
 const DISPLACEMENT_FACTOR: u64 = 2;
-/// How long the last slot may be held for a job that has received less than half of its bytes, and for one that has more.
+/// How long the last slot may be held for a job that has received less than half of its bytes, and
+/// for one that has more.
 const SHORT_GRACE: Duration = Duration::from_secs(2);
 const LONG_GRACE: Duration = Duration::from_secs(20);
 const MAX_LEFT_IMAGES: usize = 32;
@@ -49,7 +55,8 @@ pub(crate) enum Admission {
 #[derive(Debug, Default)]
 pub(crate) struct JobBoard {
     jobs: BTreeMap<JobId, BoardEntry>,
-    /// The missing layers of the latest images that were left to containerd. Its API shows only the layer that it is at.
+    /// The missing layers of the latest images that were left to containerd. Its API shows only the
+    /// layer that it is at.
     left: VecDeque<Vec<Digest>>,
 }
 

@@ -9,7 +9,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
-/// Reuses the buffers that all receivers have dropped. It has at most one more than were ever in use at once.
+/// Reuses the buffers that all receivers have dropped. It has at most one more than were ever in
+/// use at once.
 #[derive(Debug)]
 pub(crate) struct ChunkPool {
     size: usize,
@@ -25,7 +26,8 @@ impl ChunkPool {
         }
     }
 
-    /// The newest free buffer, which is the likeliest to be in the CPU's cache. It has its earlier content.
+    /// The newest free buffer, which is the likeliest to be in the CPU's cache. It has its earlier
+    /// content.
     pub(crate) fn take(&mut self) -> BytesMut {
         match self.shared.iter().rposition(Bytes::is_unique) {
             Some(index) => self.shared.remove(index).into(),
@@ -81,8 +83,8 @@ impl Read for ChunkReader {
     }
 }
 
-/// Reads a file while another thread writes it, which so never waits for the reader. Ends at `size`, or when that thread has stopped.
-/// Blocks.
+/// Reads a file while another thread writes it, which so never waits for the reader. Ends at
+/// `size`, or when that thread has stopped. Blocks.
 #[derive(Debug)]
 pub(crate) struct GrowingFile {
     file: Arc<File>,

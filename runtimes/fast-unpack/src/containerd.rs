@@ -170,7 +170,8 @@ impl ContainerdClient {
         .transpose()
     }
 
-    /// A snapshot that was prepared without its `parent` needs [`Self::can_rebase`]. Returns false if `chain_id` exists already.
+    /// A snapshot that was prepared without its `parent` needs [`Self::can_rebase`]. Returns false
+    /// if `chain_id` exists already.
     pub(crate) async fn commit_snapshot(
         &self,
         key: String,
@@ -243,7 +244,8 @@ impl ContainerdClient {
         Ok(found.plugins.into_iter().next())
     }
 
-    /// The running CRI plugin's config as JSON. From containerd 2.0 it lacks the settings for images.
+    /// The running CRI plugin's config as JSON. From containerd 2.0 it lacks the settings for
+    /// images.
     pub(crate) async fn cri_config(&self) -> Result<String> {
         let status = self
             .call(
@@ -320,7 +322,8 @@ impl ContainerdClient {
 
 impl ActiveSnapshot {
     fn of(list: MountList) -> Result<Self> {
-        // With erofs, the mounts of the lower layers come first, and the last one's kind has prefixes.
+        // With erofs, the mounts of the lower layers come first, and the last one's kind has
+        // prefixes.
         let mount = list.mounts.last().context("the snapshot has no mount")?;
         let option = |name: &str| mount.options.iter().find_map(|it| it.strip_prefix(name));
         match (

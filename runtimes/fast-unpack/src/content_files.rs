@@ -1,9 +1,12 @@
-//! Puts a blob into the directory of containerd's content store, so that its bytes need not pass through gRPC. Blocks.
+//! Puts a blob into the directory of containerd's content store, so that its bytes need not pass
+//! through gRPC. Blocks.
 //!
-//! containerd keeps an unfinished blob in `ingest/NAME/data`, and a finished one in `blobs/sha256`. It trusts the name of a
-//! finished blob. So a file gets there only through these types, in this order:
+//! containerd keeps an unfinished blob in `ingest/NAME/data`, and a finished one in `blobs/sha256`.
+//! It trusts the name of a finished blob. So a file gets there only through these types, in this
+//! order:
 //!
-//! 1. An [`IngestFile`] grows in order, and never has a hole. containerd can resume it whenever this process stops.
+//! 1. An [`IngestFile`] grows in order, and never has a hole. containerd can resume it whenever
+//!    this process stops.
 //! 2. A [`CheckedFile`] has matched its digest, and is on the disk.
 //! 3. A [`TakenFile`] has left the place where containerd would resume or truncate it.
 
@@ -67,7 +70,8 @@ impl ContentDirectory {
         let blob = root.join(BLOBS).join(known.hex());
         let about = rustix::fs::statx(CWD, &blob, AtFlags::empty(), StatxFlags::empty())
             .with_context(|| format!("cannot see {}", blob.display()))?;
-        // That needs a file which no process has open for writing, and containerd has the ingest open.
+        // That needs a file which no process has open for writing, and containerd has the ingest
+        // open.
         ensure!(
             !about.stx_attributes.contains(StatxAttributes::VERITY),
             "containerd protects its blobs with fs-verity"
@@ -168,7 +172,8 @@ impl CheckedFile {
 }
 
 impl TakenFile {
-    /// Gives the file its name as a blob, which survives a power cut. A blob that is there already stays.
+    /// Gives the file its name as a blob, which survives a power cut. A blob that is there already
+    /// stays.
     pub(crate) fn link(&mut self) -> io::Result<()> {
         let CheckedFile { paths, file } = &self.checked;
         let blob = paths.blobs.join(paths.digest.hex());

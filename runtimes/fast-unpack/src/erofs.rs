@@ -1,13 +1,16 @@
-//! Writes a layer as one EROFS file, with the files that containerd's erofs differ would give it. Blocks.
+//! Writes a layer as one EROFS file, with the files that containerd's erofs differ would give it.
+//! Blocks.
 //!
-//! The content of each file goes out as it arrives, in whole blocks. The inodes and directories stay in memory, and follow at the
-//! end. No name is looked up on the node's disk.
+//! The content of each file goes out as it arrives, in whole blocks. The inodes and directories
+//! stay in memory, and follow at the end. No name is looked up on the node's disk.
 //!
-//! containerd's differ runs `mkfs.erofs --tar=f --aufs`, whose rules differ from those for overlayfs: a hard link has no metadata of
-//! its own, and no name leads through a symbolic link. A directory without an entry gets a mode that depends on the release of
-//! `mkfs.erofs`, so such a layer is left to containerd.
+//! containerd's differ runs `mkfs.erofs --tar=f --aufs`, whose rules differ from those for
+//! overlayfs: a hard link has no metadata of its own, and no name leads through a symbolic link. A
+//! directory without an entry gets a mode that depends on the release of `mkfs.erofs`, so such a
+//! layer is left to containerd.
 //!
-//! containerd's config file may have no dm-verity, tar index, `default_size` or layer cache, and no `mkfs_options` but `--sort=none`.
+//! containerd's config file may have no dm-verity, tar index, `default_size` or layer cache, and no
+//! `mkfs_options` but `--sort=none`.
 
 mod format;
 #[cfg(test)]

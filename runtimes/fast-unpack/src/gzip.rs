@@ -1,4 +1,5 @@
-//! Reads gzip without computing its CRC, which would take a tenth of the inflating thread's time. The diffID covers the same bytes.
+//! Reads gzip without computing its CRC, which would take a tenth of the inflating thread's time.
+//! The diffID covers the same bytes.
 
 use std::io::{self, BufRead, Read};
 

@@ -1,5 +1,5 @@
-//! Finds the layers of the image that containerd is pulling. Only the config's bytes come from the mirror, and their digest
-//! must be the one that containerd is waiting for.
+//! Finds the layers of the image that containerd is pulling. Only the config's bytes come from the
+//! mirror, and their digest must be the one that containerd is waiting for.
 
 mod variants;
 
@@ -21,7 +21,8 @@ pub(crate) const UNCOMPRESSED: &str = "containerd.io/uncompressed";
 /// How long another manifest of the same index is awaited. containerd fetches it beside the config.
 const VARIANT_TIMEOUT: Duration = Duration::from_secs(2);
 const VARIANT_INTERVAL: Duration = Duration::from_millis(20);
-/// Of a pull's lease. A pull has a few before its first layer, and Docker adds those of the image that it replaces.
+/// Of a pull's lease. A pull has a few before its first layer, and Docker adds those of the image
+/// that it replaces.
 const MAX_LEASED_BLOBS: usize = 1000;
 /// overlayfs mounts no more.
 const MAX_LAYERS: usize = 500;
@@ -144,7 +145,8 @@ impl PulledImage {
                 "a layer's digest is not SHA-256"
             );
             let parent = layers.last().map(|below| below.chain_id);
-            // With `discard_unpacked_layers`, no label of the manifest keeps the layer from the garbage collection.
+            // With `discard_unpacked_layers`, no label of the manifest keeps the layer from the
+            // garbage collection.
             let name = blob.digest.to_string();
             let is_kept = manifest_labels.values().any(|it| *it == name);
 

@@ -1,12 +1,14 @@
 //! Unpacks the missing layers of one image side by side.
 //!
-//! A snapshot needs its committed parent. So each layer is staged in a directory of one temporary snapshot, and renamed into
-//! its own snapshot when the layer below is committed.
+//! A snapshot needs its committed parent. So each layer is staged in a directory of one temporary
+//! snapshot, and renamed into its own snapshot when the layer below is committed.
 //!
-//! A snapshot is committed only after its blob, since containerd never fetches a layer for which it has a snapshot.
+//! A snapshot is committed only after its blob, since containerd never fetches a layer for which it
+//! has a snapshot.
 //!
-//! Blobs and committed snapshots belong to the lease of containerd's pull, so they last exactly as long as if containerd had
-//! made them. The staged files belong to the job's *work* lease, which expires even if this process never runs again.
+//! Blobs and committed snapshots belong to the lease of containerd's pull, so they last exactly as
+//! long as if containerd had made them. The staged files belong to the job's *work* lease, which
+//! expires even if this process never runs again.
 
 mod commits;
 
@@ -69,7 +71,8 @@ pub(crate) struct ImageJob<'a> {
 }
 
 impl ImageJob<'_> {
-    /// An error says why the remaining layers are left to containerd. The future may be dropped at any time.
+    /// An error says why the remaining layers are left to containerd. The future may be dropped at
+    /// any time.
     pub(crate) async fn run(&self) -> Result<()> {
         if !self.await_admission().await? {
             return Ok(());
@@ -99,7 +102,8 @@ impl ImageJob<'_> {
         format!("{}-{part}", self.name)
     }
 
-    /// Returns whether any layer was missing. Even if other pulls have committed them since, the config needs its sync.
+    /// Returns whether any layer was missing. Even if other pulls have committed them since, the
+    /// config needs its sync.
     async fn await_admission(&self) -> Result<bool> {
         let mut has_waited = false;
         loop {
@@ -111,7 +115,8 @@ impl ImageJob<'_> {
                 chain_id: it.chain_id,
                 size: it.blob.size,
             }));
-            // containerd would need at least this. What the layers take when unpacked shows only as they arrive.
+            // containerd would need at least this. What the layers take when unpacked shows only as
+            // they arrive.
             self.node
                 .check_room(layers.iter().map(|it| it.size).fold(0, u64::saturating_add))?;
             let extractions = self
@@ -262,7 +267,8 @@ impl ImageJob<'_> {
         }
     }
 
-    /// Returns when the tar has matched its diffID, and the compressed layer is in the content store.
+    /// Returns when the tar has matched its diffID, and the compressed layer is in the content
+    /// store.
     async fn stage(
         &self,
         layer: &ImageLayer,
@@ -299,7 +305,8 @@ impl ImageJob<'_> {
             }
             anyhow::Ok(staged)
         });
-        // A layer that cannot be unpacked here is still downloaded, as containerd would have to do next.
+        // A layer that cannot be unpacked here is still downloaded, as containerd would have to do
+        // next.
         let (has_diff_id, staged) = tokio::try_join!(stored, unpacking)?;
         let staged = staged.classify(UnpackObstacle::UnusualImage)?;
         if !has_diff_id {

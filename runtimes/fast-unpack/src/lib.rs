@@ -1,11 +1,14 @@
-//! Fast unpacking: the privileged process that turns an image's layers into containerd's snapshots while they download.
+//! Fast unpacking: the privileged process that turns an image's layers into containerd's snapshots
+//! while they download.
 //!
-//! containerd fetches an image's config before its layers, and skips each layer for which it finds a snapshot. So the mirror
-//! delays the end of the config, and hands it to this process ([`darner_service::fast_unpack`]).
+//! containerd fetches an image's config before its layers, and skips each layer for which it finds
+//! a snapshot. So the mirror delays the end of the config, and hands it to this process
+//! ([`darner_service::fast_unpack`]).
 //!
-//! The process trusts nothing from the mirror. containerd must be fetching a config with that digest, and supplies the
-//! manifest. A snapshot is committed only after its tar has matched the diffID in the config, and its blob is in the content store. Every
-//! error has the same effect: that layer and those above it are left to containerd.
+//! The process trusts nothing from the mirror. containerd must be fetching a config with that
+//! digest, and supplies the manifest. A snapshot is committed only after its tar has matched the
+//! diffID in the config, and its blob is in the content store. Every error has the same effect:
+//! that layer and those above it are left to containerd.
 //!
 //! ```text
 //! server    the mirror's connections
@@ -29,9 +32,10 @@
 //! obstacle     the kinds of errors, for metrics
 //! ```
 //!
-//! A job ends when less than 5 % of the disk is free. Sparse files and names with `..` are left to containerd. If the process is
-//! killed, containerd goes on at once, and asks the mirror for the layers that it lacks. If the process is frozen, the layers that it
-//! was writing stay locked until it is killed.
+//! A job ends when less than 5 % of the disk is free. Sparse files and names with `..` are left to
+//! containerd. If the process is killed, containerd goes on at once, and asks the mirror for the
+//! layers that it lacks. If the process is frozen, the layers that it was writing stay locked until
+//! it is killed.
 
 mod admission;
 mod archive;

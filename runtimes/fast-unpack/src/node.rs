@@ -34,7 +34,8 @@ const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::MKNOD)
     .union(CapabilitySet::SETFCAP)
     .union(CapabilitySet::SYS_ADMIN);
-/// The part of the disk that stays free, so that containerd can take over before the staged files are gone.
+/// The part of the disk that stays free, so that containerd can take over before the staged files
+/// are gone.
 const RESERVE_PERCENT: u64 = 5;
 
 /// The program for which containerd pulls.

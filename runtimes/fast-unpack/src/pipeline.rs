@@ -1,4 +1,5 @@
-//! Unpacks one layer on three threads: the first inflates it, and passes each chunk to one that hashes and one that writes.
+//! Unpacks one layer on three threads: the first inflates it, and passes each chunk to one that
+//! hashes and one that writes.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read};
@@ -22,7 +23,8 @@ const CHUNK: usize = 256 << 10;
 /// Chunks between two stages. They even out runs of small files, and of data that inflates slowly.
 const QUEUE: usize = 16;
 
-/// A layer's files, which are removed when this is dropped, unless they have moved into their snapshot.
+/// A layer's files, which are removed when this is dropped, unless they have moved into their
+/// snapshot.
 #[derive(Debug)]
 pub(crate) struct StagedLayer {
     /// `None` if the directory has an EROFS file instead.
@@ -36,15 +38,16 @@ impl StagedLayer {
         &self.directory.path
     }
 
-    /// Completes the layer with what it takes from the layers below, the nearest first. An EROFS file takes nothing.
+    /// Completes the layer with what it takes from the layers below, the nearest first. An EROFS
+    /// file takes nothing.
     pub(crate) fn inherit(&self, lower: &[PathBuf]) -> Result<()> {
         self.tree
             .as_ref()
             .map_or(Ok(()), |tree| tree.inherit(lower))
     }
 
-    /// Moves the layer into the new snapshot whose files belong in `target`. With `syncs`, that change survives a power cut. The
-    /// files themselves need a sync of their own.
+    /// Moves the layer into the new snapshot whose files belong in `target`. With `syncs`, that
+    /// change survives a power cut. The files themselves need a sync of their own.
     pub(crate) fn install(&self, target: &Path, syncs: bool) -> Result<()> {
         match &self.tree {
             Some(tree) => tree.install(target)?,
@@ -54,7 +57,8 @@ impl StagedLayer {
             )?,
         }
         if syncs {
-            // The third is the directory of all snapshots, in which containerd has just named this one.
+            // The third is the directory of all snapshots, in which containerd has just named this
+            // one.
             for directory in target.ancestors().take(3) {
                 File::open(directory)?.sync_all()?;
             }
@@ -78,7 +82,8 @@ impl Drop for StagingDirectory {
     }
 }
 
-/// Returns only if the whole tar has matched its diffID. The threads end soon after the future is dropped.
+/// Returns only if the whole tar has matched its diffID. The threads end soon after the future is
+/// dropped.
 pub(crate) async fn unpack(
     layer: &ImageLayer,
     compressed: Box<dyn Read + Send>,
@@ -142,7 +147,8 @@ pub(crate) async fn unpack(
     Ok(staged)
 }
 
-/// Like containerd, this goes by the first bytes, since media types often name the wrong compression.
+/// Like containerd, this goes by the first bytes, since media types often name the wrong
+/// compression.
 fn decoder(mut source: CountedReader, may_be_compressed: bool) -> io::Result<Box<dyn Read>> {
     let mut start = Vec::new();
     source.by_ref().take(4).read_to_end(&mut start)?;

@@ -1,7 +1,8 @@
 //! Tells whether the kernel treats two processes alike when they compete for CPU time. Blocks.
 //!
-//! On a host, containerd and this process are usually services of one slice with equal weights. Leaving an image to containerd
-//! then never pays. Measurements cannot show that reliably, since the scheduler favours threads that mostly sleep.
+//! On a host, containerd and this process are usually services of one slice with equal weights.
+//! Leaving an image to containerd then never pays. Measurements cannot show that reliably, since
+//! the scheduler favours threads that mostly sleep.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -70,7 +70,8 @@ struct UnpackServer {
     shutdown: ProcessShutdown,
 }
 
-/// Accepts connections until the future is dropped. While `shutdown` drains, jobs finish the layers that they have begun.
+/// Accepts connections until the future is dropped. While `shutdown` drains, jobs finish the layers
+/// that they have begun.
 ///
 /// # Errors
 /// The listener has failed.
@@ -93,7 +94,8 @@ pub async fn serve(
     });
     let starting = server.clone();
     shutdown.spawn(async move {
-        // The staged files of a killed process take room that containerd needs now. The mirror's checks try again.
+        // The staged files of a killed process take room that containerd needs now. The mirror's
+        // checks try again.
         let _ = starting
             .remove_leftovers(starting.check_nodes().await.0)
             .await;
@@ -165,7 +167,8 @@ impl UnpackServer {
         Ok(())
     }
 
-    /// Finds the pull that is waiting for this config. Returns its node, a client with its lease, and its board.
+    /// Finds the pull that is waiting for this config. Returns its node, a client with its lease,
+    /// and its board.
     async fn find_pull(
         &self,
         config: Digest,
@@ -288,7 +291,8 @@ impl UnpackServer {
         cleaned?
     }
 
-    /// Runs the job, passes its requests and its progress to the mirror, and ends it if it should give up.
+    /// Runs the job, passes its requests and its progress to the mirror, and ends it if it should
+    /// give up.
     async fn supervise(
         &self,
         job: &ImageJob<'_>,

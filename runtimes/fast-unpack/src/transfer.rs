@@ -1,7 +1,8 @@
 //! Gets a compressed layer into containerd's content store, and to the pipeline.
 //!
-//! The layer's ingest is opened under containerd's own reference and the lease of its pull. So containerd continues the download if
-//! the job ends, and a mirror without a copy shares the layer from there.
+//! The layer's ingest is opened under containerd's own reference and the lease of its pull. So
+//! containerd continues the download if the job ends, and a mirror without a copy shares the layer
+//! from there.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -121,7 +122,8 @@ pub(crate) struct LayerTransfer<'a> {
 pub(crate) struct BegunTransfer<'a> {
     /// The layer from its first byte. It ends early if the download fails. Blocks.
     pub(crate) compressed: Box<dyn Read + Send>,
-    /// Ends when containerd has the blob, even if `compressed` is dropped. Returns whether the blob has the label with its diffID.
+    /// Ends when containerd has the blob, even if `compressed` is dropped. Returns whether the blob
+    /// has the label with its diffID.
     pub(crate) stored: BoxFuture<'a, Result<bool>>,
 }
 
@@ -234,8 +236,8 @@ impl LayerTransfer<'_> {
         .boxed()
     }
 
-    /// Like containerd, this resumes a response that has ended early. After one without new bytes, containerd takes over,
-    /// since it can renew its token or fall back to the registry.
+    /// Like containerd, this resumes a response that has ended early. After one without new bytes,
+    /// containerd takes over, since it can renew its token or fall back to the registry.
     async fn download(&self, mut offset: u64, targets: Vec<mpsc::Sender<Bytes>>) -> Result<()> {
         let size = self.layer.blob.size;
         while offset < size {

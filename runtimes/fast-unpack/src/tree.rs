@@ -1,8 +1,10 @@
-//! Writes a layer's entries into an empty directory, with the result that containerd's overlayfs snapshotter gets. Blocks.
+//! Writes a layer's entries into an empty directory, with the result that containerd's overlayfs
+//! snapshotter gets. Blocks.
 //!
-//! Nothing is written outside that directory: no name has `..`, links in a name's parent are resolved within the tree, the
-//! resulting parent is a directory that this module has created, no directory is ever removed, and no call follows a link in
-//! a name's last part. An archive that needs more is refused.
+//! Nothing is written outside that directory: no name has `..`, links in a name's parent are
+//! resolved within the tree, the resulting parent is a directory that this module has created, no
+//! directory is ever removed, and no call follows a link in a name's last part. An archive that
+//! needs more is refused.
 
 mod implicit;
 mod links;
@@ -198,7 +200,8 @@ impl LayerTree {
             TarKind::CharacterDevice => special(FileType::CharacterDevice)?,
             TarKind::BlockDevice => special(FileType::BlockDevice)?,
             TarKind::Fifo => special(FileType::Fifo)?,
-            // containerd creates its parents like those of any entry, and removes what has its name.
+            // containerd creates its parents like those of any entry, and removes what has its
+            // name.
             TarKind::GlobalHeader => {
                 let is_new = matches!(fs::statat(root, &name, NO_FOLLOW), Err(Errno::NOENT));
                 ensure!(is_new, "the global header has the name of an earlier entry");
@@ -313,7 +316,8 @@ impl LayerTree {
         )
     }
 
-    /// The order matters, because each `chown` clears setuid bits and file capabilities, and an ACL changes the mode.
+    /// The order matters, because each `chown` clears setuid bits and file capabilities, and an ACL
+    /// changes the mode.
     fn set_metadata(&self, name: &Path, entry: &TarEntry) -> Result<()> {
         let found = fs::statat(&self.root, name, NO_FOLLOW)?;
         let kind = FileType::from_raw_mode(found.st_mode);

@@ -1,11 +1,11 @@
 //! Decides when a job gives up, because it is stuck or containerd would be faster. Pure.
 //!
-//! A job ends if it makes no progress for five minutes. It also ends if it gets
-//! fewer cores than the chart's `fastUnpack.minCores`, unless containerd lacks CPU time too. An image may take an hour, or less
-//! if its config is below 450 bytes.
+//! A job ends if it makes no progress for five minutes. It also ends if it gets fewer cores than
+//! the chart's `fastUnpack.minCores`, unless containerd lacks CPU time too. An image may take an
+//! hour, or less if its config is below 450 bytes.
 //!
-//! Giving up costs about a second if the node becomes busy during the pull. Only on a host can the process see whether containerd has
-//! the same priority or lacks CPU time too; a pod cannot.
+//! Giving up costs about a second if the node becomes busy during the pull. Only on a host can the
+//! process see whether containerd has the same priority or lacks CPU time too; a pod cannot.
 
 use std::time::Duration;
 
@@ -16,11 +16,13 @@ use parking_lot::Mutex;
 
 use crate::obstacle::Classify as _;
 
-/// containerd's default for `image_pull_progress_timeout`. It would wait for the same download and the same disk.
+/// containerd's default for `image_pull_progress_timeout`. It would wait for the same download and
+/// the same disk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// A shorter lack of CPU time may be one other container's start.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(700);
-/// If containerd's threads get so many times the share of this process's, the node gives it priority.
+/// If containerd's threads get so many times the share of this process's, the node gives it
+/// priority.
 const PRIORITY_FACTOR: f64 = 8.0;
 
 /// What a job's tasks and threads report.
@@ -85,7 +87,8 @@ impl Drop for DownloadWait<'_> {
 
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    /// With so many cores, a whole image takes as long as with a containerd that has enough CPU time.
+    /// With so many cores, a whole image takes as long as with a containerd that has enough CPU
+    /// time.
     min_cores: f64,
     last: ProgressCounts,
     stalled_for: Duration,
@@ -150,8 +153,8 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Judges the same interval. containerd answers the job's calls, so its threads show what it would get. Its times are zero
-    /// if they cannot be read.
+    /// Judges the same interval. containerd answers the job's calls, so its threads show what it
+    /// would get. Its times are zero if they cannot be read.
     pub(crate) fn check_cpu(
         &mut self,
         interval: Duration,
@@ -161,8 +164,9 @@ impl Watchdog {
     ) -> Result<()> {
         let microseconds = interval.as_micros() as u64;
         let cores = own.running as f64 / microseconds as f64;
-        // containerd would unpack from the start, so a job that is nearly done needs less to win. A job that only waits for
-        // another has nothing left: if it gave up, containerd would take over the other job's layers too.
+        // containerd would unpack from the start, so a job that is nearly done needs less to win. A
+        // job that only waits for another has nothing left: if it gave up, containerd would take
+        // over the other job's layers too.
         let remaining =
             counts.expected.saturating_sub(counts.received) as f64 / counts.expected.max(1) as f64;
         let is_starved = own.is_starved(microseconds)

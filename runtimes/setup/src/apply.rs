@@ -69,7 +69,8 @@ impl HostEditor {
         Ok(pending.into_iter().map(|change| change.path).collect())
     }
 
-    /// Makes the planned changes. They are pending until [`HostEditor::commit`] or [`HostEditor::roll_back`].
+    /// Makes the planned changes. They are pending until [`HostEditor::commit`] or
+    /// [`HostEditor::roll_back`].
     pub(crate) fn begin(&mut self, plan: &FilePlan) -> Result<(), ApplyError> {
         if !self.records.has_journal() {
             self.perform(&self.records.save(&self.journal))?;
@@ -140,7 +141,8 @@ impl HostEditor {
         foreign.map_or(Ok(()), Err)
     }
 
-    /// Writes files again that darner created and something else removed, and damaged copies of the CA. Returns their paths.
+    /// Writes files again that darner created and something else removed, and damaged copies of the
+    /// CA. Returns their paths.
     pub(crate) fn restore(&self) -> Result<Vec<PathBuf>, ApplyError> {
         let mut restored = Vec::new();
         for (path, entry) in &self.journal.files {

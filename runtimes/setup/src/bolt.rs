@@ -1,7 +1,8 @@
-//! Reads bbolt databases, in which containerd keeps its metadata: a B+ tree of pages, where a value may be a nested
-//! bucket with its own tree.
+//! Reads bbolt databases, in which containerd keeps its metadata: a B+ tree of pages, where a value
+//! may be a nested bucket with its own tree.
 //!
-//! containerd may write the database during a read. An inconsistent read is an error, and the caller should retry.
+//! containerd may write the database during a read. An inconsistent read is an error, and the
+//! caller should retry.
 
 use std::fs::File;
 use std::io;
@@ -48,7 +49,8 @@ impl BoltDatabase {
     /// Opens a database and returns its root bucket.
     pub(crate) fn open(path: &Path) -> io::Result<(Self, BoltBucket)> {
         let file = File::open(path)?;
-        // The newer of the two meta pages is used. The first one gives the page size, which locates the second.
+        // The newer of the two meta pages is used. The first one gives the page size, which locates
+        // the second.
         let first = meta(&file, 0);
         let page = first.as_ref().map_or(4096, |meta| meta.page);
         let newest = first

@@ -1,4 +1,5 @@
-//! Finds out why a runtime that should pull through the mirror does not, and restores files that were removed.
+//! Finds out why a runtime that should pull through the mirror does not, and restores files that
+//! were removed.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -34,8 +35,8 @@ const FILES: [&str; 7] = [
 
 const BYPASSED: &str = "images are not pulled through the mirror";
 
-/// What the node's `/etc/containerd` says against its use of the mirror at `mirror` (`host:port`). An unknown runtime is
-/// assumed to be containerd.
+/// What the node's `/etc/containerd` says against its use of the mirror at `mirror` (`host:port`).
+/// An unknown runtime is assumed to be containerd.
 pub fn why_node_bypasses(host: &HostRoot, node: &NodeStatus, mirror: &str) -> Option<NodeBypass> {
     let (name, version) = node.runtime.split_once("://").unwrap_or(("containerd", ""));
     let platform = Platform::of(node);
@@ -67,7 +68,8 @@ pub fn why_node_bypasses(host: &HostRoot, node: &NodeStatus, mirror: &str) -> Op
     Some(bypass)
 }
 
-/// Corrects a finding for a node whose containerd may have its settings elsewhere, or whose files cannot be changed.
+/// Corrects a finding for a node whose containerd may have its settings elsewhere, or whose files
+/// cannot be changed.
 fn on_unusual_node(host: &HostRoot, mut bypass: NodeBypass) -> NodeBypass {
     if !bypass.is_partial && !host.exists(containerd::CONFIG) {
         bypass.found = format!("the node has no {}", containerd::CONFIG);
@@ -83,7 +85,8 @@ fn on_unusual_node(host: &HostRoot, mut bypass: NodeBypass) -> NodeBypass {
 /// Finds a file that `darner setup` wrote on this host and that no longer names the mirror. `named`
 /// collects the files that did, for a process that cannot read the journal.
 ///
-/// It also finds a copy of the mirror's CA certificate that differs from `authority`, the current one.
+/// It also finds a copy of the mirror's CA certificate that differs from `authority`, the current
+/// one.
 ///
 /// Files that were removed are restored first; `on_restore` gets the outcome.
 pub fn why_host_bypasses(

@@ -1,7 +1,9 @@
-//! The copies of the mirror's CA certificate that runtimes read, for `darner setup` and for a mirror's pod.
+//! The copies of the mirror's CA certificate that runtimes read, for `darner setup` and for a
+//! mirror's pod.
 //!
-//! With a `hosts.toml` whose `ca` is missing or empty, containerd and Docker fail every pull, and do not fall back. So a copy is
-//! written before the files that name it, is replaced whatever it contains, and stays while any file names it, whoever wrote that.
+//! With a `hosts.toml` whose `ca` is missing or empty, containerd and Docker fail every pull, and
+//! do not fall back. So a copy is written before the files that name it, is replaced whatever it
+//! contains, and stays while any file names it, whoever wrote that.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,7 +16,8 @@ use crate::trust_store::certificates_in;
 
 /// The name of each copy, in a directory of the runtime.
 pub(crate) const CA_FILE: &str = "darner-ca.crt";
-/// A runtime reads a `hosts.toml` and then the CA that it names. So a copy is removed this long after the last such file.
+/// A runtime reads a `hosts.toml` and then the CA that it names. So a copy is removed this long
+/// after the last such file.
 pub(crate) const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 const BUILDKIT_CONFIG: &str = "/etc/buildkit/buildkitd.toml";
 
@@ -48,8 +51,8 @@ pub(crate) fn named_in(path: &Path, text: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Whether the file at `path` may need the copy `ca`. A pod has the node's directory under another path, so a name counts unless it
-/// leads to another file.
+/// Whether the file at `path` may need the copy `ca`. A pod has the node's directory under another
+/// path, so a name counts unless it leads to another file.
 fn needs(host: &HostRoot, (path, text): (&Path, &str), ca: &Path) -> bool {
     let real = |path: &Path| host.trace(path).map(|(real, _)| real);
     let mut names = named_in(path, text).into_iter();
@@ -67,7 +70,8 @@ pub(crate) fn is_needed_in(own: &HostsRoot, later: &[HostsRoot]) -> bool {
     })
 }
 
-/// Makes `plan` remove copies last, and keep those that a file still names afterwards. Returns a warning for each of these.
+/// Makes `plan` remove copies last, and keep those that a file still names afterwards. Returns a
+/// warning for each of these.
 pub(crate) fn keep_while_needed(view: HostView<'_>, plan: &mut FilePlan) -> Vec<String> {
     let removals = Vec::from_iter(plan.changes.extract_if(.., |it| is_removed_by(it)));
     let mut warnings = Vec::new();

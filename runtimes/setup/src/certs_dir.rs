@@ -31,7 +31,8 @@ pub(crate) struct CertsDirArgs {
     /// Find that directory below --root, beside the settings of k3s, RKE2 or containerd
     #[arg(long, conflicts_with_all = ["certs_dir", "node_certs_dir"])]
     pub(crate) find_certs_dir: bool,
-    /// Where the node's /etc is mounted, without the /etc: for containerd's settings and the files that they name
+    /// Where the node's /etc is mounted, without the /etc: for containerd's settings and the files
+    /// that they name
     #[arg(long, value_name = "DIR", default_value = "/")]
     pub(crate) root: PathBuf,
 }
@@ -41,7 +42,8 @@ impl CertsDirArgs {
         HostRoot::new(self.root.clone())
     }
 
-    /// The node's name for the directory of `--find-certs-dir`. A pod can write only beside containerd's settings.
+    /// The node's name for the directory of `--find-certs-dir`. A pod can write only beside
+    /// containerd's settings.
     pub(crate) fn found_directory(&self) -> Option<PathBuf> {
         self.find_certs_dir.then(|| {
             let node = self.node();
@@ -62,7 +64,8 @@ impl CertsDirArgs {
         HostsRoot::new(&HostRoot::new("/".into()), path)
     }
 
-    /// The same directory for reading, with links resolved as on the node if it is below the node's root.
+    /// The same directory for reading, with links resolved as on the node if it is below the node's
+    /// root.
     pub(crate) fn readable_root(&self) -> HostsRoot {
         self.found_directory().map_or_else(
             || self.own_root(),

@@ -45,8 +45,8 @@ pub fn check_host(
     findings
 }
 
-/// Checks the Kubernetes node whose files a pod has below `root`. `mirror` is a URL. `is_asked` says whether the
-/// runtime has sent it a request.
+/// Checks the Kubernetes node whose files a pod has below `root`. `mirror` is a URL. `is_asked`
+/// says whether the runtime has sent it a request.
 pub fn check_node(root: &Path, node: &NodeStatus, mirror: &str, is_asked: bool) -> Vec<Finding> {
     let host = HostRoot::new(root.to_owned());
     let mut findings = vec![runtimes::of_node(&host, node, mirror, is_asked)];

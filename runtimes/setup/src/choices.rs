@@ -1,7 +1,7 @@
 //! The flags of `darner setup` that last: the journal keeps them, and each run adds its own. Pure.
 //!
-//! They apply to the whole host, so a runtime that is set up later gets them too. `--forget` drops one, and a teardown of all
-//! runtimes drops all.
+//! They apply to the whole host, so a runtime that is set up later gets them too. `--forget` drops
+//! one, and a teardown of all runtimes drops all.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -104,7 +104,8 @@ impl SetupChoices {
 
     /// These choices together with the flags of a new run, which win where the two conflict.
     pub fn with(mut self, given: Self) -> Self {
-        // A machine image cannot contain the CA of the machines that start from it, so the first run on each finds that CA.
+        // A machine image cannot contain the CA of the machines that start from it, so the first
+        // run on each finds that CA.
         if self.is_for_other_root && !given.is_for_other_root {
             (self.tls, self.ca) = (None, None);
         }

@@ -1,5 +1,5 @@
-//! Sets containerd's `discard_unpacked_layers` from a mirror's pod, which keeps no journal and does not know
-//! containerd's version.
+//! Sets containerd's `discard_unpacked_layers` from a mirror's pod, which keeps no journal and does
+//! not know containerd's version.
 
 use std::path::{Path, PathBuf};
 
@@ -14,9 +14,9 @@ use crate::step::FileStep;
 
 /// Set discard_unpacked_layers in containerd's configuration, and nothing else
 ///
-/// With true, containerd removes each layer once it is unpacked, so that only the mirror keeps a copy.
-/// containerd reads the setting when it starts; this command does not restart it. On a host outside
-/// Kubernetes, use `darner setup --discard-unpacked-layers`.
+/// With true, containerd removes each layer once it is unpacked, so that only the mirror keeps a
+/// copy. containerd reads the setting when it starts; this command does not restart it. On a host
+/// outside Kubernetes, use `darner setup --discard-unpacked-layers`.
 #[derive(Debug, Args)]
 pub struct DiscardLayersArgs {
     /// The new value

@@ -1,7 +1,8 @@
 //! The registries that have a directory of their own only because they fail. Pure.
 //!
-//! The mirror lists a registry while it has held tags to give for it. The sidecar runs as root and the mirror does not, so the list
-//! is untrusted: only valid names count, and their number is bounded.
+//! The mirror lists a registry while it has held tags to give for it. The sidecar runs as root and
+//! the mirror does not, so the list is untrusted: only valid names count, and their number is
+//! bounded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use darner_proto::name::RegistryName;
 use tokio::time::Instant;
 
 pub const MAX_FAILING_REGISTRIES: usize = 256;
-/// A registry that has just returned often fails again, and without its directory a pull would then need a second attempt.
+/// A registry that has just returned often fails again, and without its directory a pull would then
+/// need a second attempt.
 const LINGERING_TIME: Duration = Duration::from_mins(5);
 
 /// Each with the time at which the mirror last listed it.
@@ -18,7 +20,8 @@ const LINGERING_TIME: Duration = Duration::from_mins(5);
 pub struct FailingRegistries(BTreeMap<RegistryName, Instant>);
 
 impl FailingRegistries {
-    /// Takes the mirror's list, or `None` if it has not answered. Returns whether [`Self::names`] has changed.
+    /// Takes the mirror's list, or `None` if it has not answered. Returns whether [`Self::names`]
+    /// has changed.
     pub fn update(&mut self, listed: Option<&[String]>, now: Instant) -> bool {
         let Some(listed) = listed else {
             // The outage may go on, and a mirror that restarts has forgotten it.

@@ -1,4 +1,5 @@
-//! The systemd files of `darner setup --fast-unpack`: a service that starts and stops with the mirror's.
+//! The systemd files of `darner setup --fast-unpack`: a service that starts and stops with the
+//! mirror's.
 
 use darner_service::fast_unpack::SOCKET;
 

@@ -125,8 +125,8 @@ impl HostRoot {
             .unwrap_or_else(|_| self.root.join("\0"))
     }
 
-    /// Like [`HostRoot::resolve`], but for writing: resolves links, so that the file is replaced and not
-    /// the link, and refuses links that other users could redirect.
+    /// Like [`HostRoot::resolve`], but for writing: resolves links, so that the file is replaced
+    /// and not the link, and refuses links that other users could redirect.
     pub(crate) fn resolve_for_write(&self, path: &Path) -> Result<PathBuf, HostError> {
         let mut links = Vec::new();
         let resolved = self.follow(&self.root, path, &mut links)?;
@@ -144,7 +144,8 @@ impl HostRoot {
         Ok(resolved)
     }
 
-    /// The host's own name for a file once all links are resolved, and each of these links with its target.
+    /// The host's own name for a file once all links are resolved, and each of these links with its
+    /// target.
     pub(crate) fn trace(&self, path: &Path) -> Option<(PathBuf, Vec<(PathBuf, PathBuf)>)> {
         let mut links = Vec::new();
         let resolved = self.follow(&self.root, path, &mut links).ok()?;
@@ -291,8 +292,8 @@ impl HostRoot {
         let (_, fields) = stat.rsplit_once(") ")?;
         let ticks: u64 = fields.split(' ').nth(START_TIME)?.parse().ok()?;
         let started = Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second());
-        // `btime` in /proc/stat has whole seconds only. A runtime that is restarted within a second of a change would
-        // seem to be older than the change.
+        // `btime` in /proc/stat has whole seconds only. A runtime that is restarted within a second
+        // of a change would seem to be older than the change.
         let uptime = self.text("/proc/uptime")?;
         let uptime = uptime.split(' ').next()?.parse().ok()?;
         let uptime = Duration::try_from_secs_f64(uptime).ok()?;

@@ -1,5 +1,6 @@
-//! What the files in a registry's directory mean to containerd: which hosts it asks, in which order, and with which
-//! certificates. This follows containerd's `remotes/docker/config/hosts.go`. Pure.
+//! What the files in a registry's directory mean to containerd: which hosts it asks, in which
+//! order, and with which certificates. This follows containerd's `remotes/docker/config/hosts.go`.
+//! Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,7 +23,8 @@ const CAPABILITIES: [&str; 4] = ["pull", "resolve", "push", "referrers"];
 /// The hosts of one directory.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct HostList {
-    /// The `[host]` tables by their URLs, in order. containerd 1.x ignores a file that has no key `host`.
+    /// The `[host]` tables by their URLs, in order. containerd 1.x ignores a file that has no key
+    /// `host`.
     tables: Option<Vec<(String, HostEntry)>>,
     /// The host that is asked last; `None` for the registry itself.
     server: Option<String>,
@@ -41,7 +43,8 @@ struct HostEntry {
     header: Option<Table>,
 }
 
-/// A file, a list of files, or a list of certificates with their keys. Relative names are those in the directory.
+/// A file, a list of files, or a list of certificates with their keys. Relative names are those in
+/// the directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 enum FileNames {
@@ -143,7 +146,8 @@ impl HostList {
         tables.chain([(self.server.as_deref(), &self.last)])
     }
 
-    /// Each file of authorities, with the URL of the host that it is for; `None` for the registry itself.
+    /// Each file of authorities, with the URL of the host that it is for; `None` for the registry
+    /// itself.
     pub(crate) fn authorities(&self) -> Vec<(Option<&str>, &Path)> {
         let hosts = self.hosts();
         hosts
@@ -191,8 +195,8 @@ impl HostList {
         self.hosts().any(|(_, entry)| entry.has_headers())
     }
 
-    /// Whether a `[host]` table would change what containerd trusts. Until then it may ignore this file, and use the
-    /// certificates `beside` it.
+    /// Whether a `[host]` table would change what containerd trusts. Until then it may ignore this
+    /// file, and use the certificates `beside` it.
     fn depends_on_tables(&self, beside: &Self) -> bool {
         let named = self.last.files();
         let is_named = |file: &&Path| named.iter().any(|named| named.ends_with(file));
@@ -200,8 +204,8 @@ impl HostList {
             && (self.last.skip_verify == Some(true) || !beside.last.files().iter().all(is_named))
     }
 
-    /// Checks that a mirror with these `upstreams` changes nothing else if it comes first. `beside` are the certificates in the
-    /// directory.
+    /// Checks that a mirror with these `upstreams` changes nothing else if it comes first. `beside`
+    /// are the certificates in the directory.
     pub(crate) fn admits_mirror(
         &self,
         registry: &str,
@@ -253,7 +257,8 @@ impl HostList {
         self
     }
 
-    /// The same hosts without the content of headers, and without credentials in URLs, which containerd ignores.
+    /// The same hosts without the content of headers, and without credentials in URLs, which
+    /// containerd ignores.
     pub(crate) fn redacted(mut self) -> Self {
         let tables = self
             .tables
@@ -281,8 +286,8 @@ impl HostList {
 
     /// The mirror's two entries around the hosts of `registry`.
     ///
-    /// containerd fills in a registry's name only after all tables. So `_default` cannot have it between two entries, and gets only
-    /// the first.
+    /// containerd fills in a registry's name only after all tables. So `_default` cannot have it
+    /// between two entries, and gets only the first.
     pub(crate) fn mirror_tables(
         &self,
         registry: &str,
@@ -301,7 +306,8 @@ impl HostList {
         added
     }
 
-    /// The keys that leave only pushes to the root. containerd ignores the root's capabilities unless it has a `server`.
+    /// The keys that leave only pushes to the root. containerd ignores the root's capabilities
+    /// unless it has a `server`.
     fn root_for_pushes(&self, registry: &str) -> String {
         let mut keys = String::new();
         if self.server.is_none() {
@@ -315,8 +321,8 @@ impl HostList {
         keys + "capabilities = [\"push\"]\n"
     }
 
-    /// containerd asks `server` after all tables, so this table repeats it before the mirror's second entry. `None` if it serves
-    /// no pulls, or has such a table.
+    /// containerd asks `server` after all tables, so this table repeats it before the mirror's
+    /// second entry. `None` if it serves no pulls, or has such a table.
     fn server_table(&self, registry: &str) -> Option<String> {
         let mut entry = self.last.clone();
         entry
@@ -329,7 +335,8 @@ impl HostList {
                 if is_unverified(registry) {
                     entry.skip_verify = Some(true);
                 }
-                // A list of all capabilities would need `referrers`, for which older releases refuse the whole file.
+                // A list of all capabilities would need `referrers`, for which older releases
+                // refuse the whole file.
                 entry.capabilities = None;
                 entry.override_path = None;
                 default_url(registry)

@@ -1,10 +1,11 @@
-//! `darner setup hosts-file`: carries out the plan for containerd's hosts.toml files from a mirror's pod. It keeps no journal, and knows
-//! its own files and lines by their marks. Each file is replaced atomically.
+//! `darner setup hosts-file`: carries out the plan for containerd's hosts.toml files from a
+//! mirror's pod. It keeps no journal, and knows its own files and lines by their marks. Each file
+//! is replaced atomically.
 //!
-//! Without the chart, run it as root in a sidecar with `--keep --remove-at-end --adopt --root=/host
-//! --certs-dir=/host/certs.d --node-certs-dir=/etc/containerd/certs.d --authorities=/run/darner-node/authorities.json`.
-//! Mount the node's `certs.d` there, its `/etc` read-only at `/host/etc`, and at `/run/darner-node` an `emptyDir` that the
-//! mirror also reads. The mirror needs `[runtimes] host_root`.
+//! Without the chart, run it as root in a sidecar with
+//! `--keep --remove-at-end --adopt --root=/host --certs-dir=/host/certs.d --node-certs-dir=/etc/containerd/certs.d --authorities=/run/darner-node/authorities.json`.
+//! Mount the node's `certs.d` there, its `/etc` read-only at `/host/etc`, and at `/run/darner-node`
+//! an `emptyDir` that the mirror also reads. The mirror needs `[runtimes] host_root`.
 
 use std::fs;
 use std::io;
@@ -47,10 +48,12 @@ const NEW_DIRECTORY: &str = "_directory";
 /// Writes _default/hosts.toml in the directory that containerd's config_path names. containerd
 /// reads the file at every pull and needs no restart. It does not apply to registries with a
 /// directory of their own: the command lists those that do not use the mirror, unless --adopt adds
-/// the mirror to their files. Certificates and hosts.toml files that the new file would hide stay in effect.
+/// the mirror to their files. Certificates and hosts.toml files that the new file would hide stay
+/// in effect.
 ///
-/// Held tags in an outage need a registry's own directory. The command makes one for the built-in registries and for
-/// --registry. With --keep, it also makes one for any other registry while that fails.
+/// Held tags in an outage need a registry's own directory. The command makes one for the built-in
+/// registries and for --registry. With --keep, it also makes one for any other registry while that
+/// fails.
 #[derive(Debug, Args)]
 pub struct HostsFile {
     #[command(flatten)]
@@ -58,10 +61,12 @@ pub struct HostsFile {
     /// Write to the found directory through this mount of it; see `darner setup node-files --links`
     #[arg(long, value_name = "DIR", requires = "find_certs_dir")]
     write_through: Option<PathBuf>,
-    /// Keep a copy of containerd's settings here, without credentials, for a mirror's runtimes.host_root
+    /// Keep a copy of containerd's settings here, without credentials, for a mirror's
+    /// runtimes.host_root
     #[arg(long, value_name = "DIR")]
     copy_to: Option<PathBuf>,
-    /// List the registries' CA certificates in this file; a mirror reads /run/darner-node/authorities.json
+    /// List the registries' CA certificates in this file; a mirror reads
+    /// /run/darner-node/authorities.json
     #[arg(long, value_name = "FILE")]
     authorities: Option<PathBuf>,
     /// URL of the mirror
@@ -70,14 +75,15 @@ pub struct HostsFile {
     /// A registry that always has its own directory, like the built-in ones; may be repeated
     #[arg(long, value_name = "HOST")]
     registry: Vec<RegistryName>,
-    /// Use TLS with the CA certificate in this file, once it exists; a mirror writes /run/darner-ca/authority.pem
+    /// Use TLS with the CA certificate in this file, once it exists; a mirror writes
+    /// /run/darner-ca/authority.pem
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Exit with status 0 if the file was not written by darner; it is left as it is in any case
     #[arg(long)]
     leave_foreign: bool,
-    /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same hosts;
-    /// --remove removes it again
+    /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same
+    /// hosts; --remove removes it again
     #[arg(long)]
     adopt: bool,
     /// Like --adopt, but only for files that name just their registry and its CA
@@ -242,7 +248,8 @@ impl HostsFile {
         names
     }
 
-    /// The registries whose directories an earlier process may have made for an outage that still goes on.
+    /// The registries whose directories an earlier process may have made for an outage that still
+    /// goes on.
     pub(crate) fn earlier_failing(&self) -> Vec<String> {
         let own = self.own_root();
         let is_for_outages = |text: String| text.starts_with(HEADING) && text.contains(FIRST);
@@ -251,7 +258,8 @@ impl HostsFile {
         made.map(|it| it.registry).collect()
     }
 
-    /// Removes this command's files, and the mirror from other hosts.toml files. Returns the output.
+    /// Removes this command's files, and the mirror from other hosts.toml files. Returns the
+    /// output.
     pub(crate) fn revert(&self) -> Result<String, NodeError> {
         let own = self.own_root();
         let path = own.directory_of(DEFAULT_DIRECTORY).file();
@@ -361,7 +369,8 @@ impl HostsFile {
         hosts::names(text, &self.mirror) == Ok(true)
     }
 
-    /// Removes darner's part of each stale file that is not `wanted`. `_default` comes first: alone, it would hide other files.
+    /// Removes darner's part of each stale file that is not `wanted`. `_default` comes first:
+    /// alone, it would hide other files.
     fn clear(
         &self,
         own: &HostsRoot,
@@ -384,8 +393,9 @@ impl HostsFile {
         Ok(())
     }
 
-    /// Makes `edit` darner's only part of a file. A link may point outside this directory, so it stays as it is, and so does a
-    /// file that cannot be edited. Returns whether the file has changed.
+    /// Makes `edit` darner's only part of a file. A link may point outside this directory, so it
+    /// stays as it is, and so does a file that cannot be edited. Returns whether the file has
+    /// changed.
     fn update(&self, host: &HostRoot, path: &Path, edit: Option<&Edit>) -> Result<bool, NodeError> {
         let Some(now) = host.read(path).ok().filter(|_| !path.is_symlink()) else {
             return Ok(false);
@@ -422,8 +432,8 @@ impl HostsFile {
     }
 }
 
-/// An empty directory would hide `_default`, and would count as an operator's from then on. So a new directory appears together with
-/// its hosts.toml.
+/// An empty directory would hide `_default`, and would count as an operator's from then on. So a
+/// new directory appears together with its hosts.toml.
 fn put(path: &Path, file: FileState) -> io::Result<()> {
     let replace = |path| {
         FileStep::replace(path, file)
@@ -441,7 +451,8 @@ fn put(path: &Path, file: FileState) -> io::Result<()> {
     fs::rename(new, directory)
 }
 
-/// Removes the directory too, unless it has other files. No sync comes between the two, since it can take seconds.
+/// Removes the directory too, unless it has other files. No sync comes between the two, since it
+/// can take seconds.
 fn remove(path: &Path) -> io::Result<()> {
     fs::remove_file(path)?;
     FileStep::RemoveDirectory(path.parent().unwrap_or(path).to_owned()).perform()

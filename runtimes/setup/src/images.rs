@@ -1,6 +1,6 @@
-//! Lists the repositories that containerd pulled its blobs from, which it records in each blob's labels, and its images' names
-//! with the times at which they were last set.
-//! The mirror does not read this metadata itself, since it also holds the settings of every container.
+//! Lists the repositories that containerd pulled its blobs from, which it records in each blob's
+//! labels, and its images' names with the times at which they were last set. The mirror does not
+//! read this metadata itself, since it also holds the settings of every container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +15,8 @@ use darner_proto::oci::ImageName;
 
 use crate::bolt::{BoltBucket, BoltDatabase, BoltItem};
 
-/// The prefix of labels whose name ends in a registry's host and whose value lists repositories of that registry.
+/// The prefix of labels whose name ends in a registry's host and whose value lists repositories of
+/// that registry.
 const SOURCE: &str = "containerd.io/distribution.source.";
 /// The prefix of labels whose value is the digest of a blob that this index or manifest lists.
 const CHILD: &str = "containerd.io/gc.ref.content.";
@@ -27,10 +28,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Write down which images containerd has, for the mirror
 ///
-/// Reads containerd's metadata and writes a list of digests and repositories; an empty one where there is
-/// no containerd. A mirror with [store] runtime_content that finds the list as runtime-images in its data
-/// directory offers those images to other nodes, if they are public. Also creates containerd's content
-/// folder if it is still missing, so that the mirror's service can mount it.
+/// Reads containerd's metadata and writes a list of digests and repositories; an empty one where
+/// there is no containerd. A mirror with [store] runtime_content that finds the list as
+/// runtime-images in its data directory offers those images to other nodes, if they are public.
+/// Also creates containerd's content folder if it is still missing, so that the mirror's service
+/// can mount it.
 #[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
 #[derive(Debug, Args)]
 pub struct RuntimeImagesArgs {
@@ -41,7 +43,8 @@ pub struct RuntimeImagesArgs {
         default_value = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
     )]
     pub(crate) metadata: PathBuf,
-    /// Choose among the containerds in DIR/*, each with the directories metadata and content, and link DIR/content to its content
+    /// Choose among the containerds in DIR/*, each with the directories metadata and content, and
+    /// link DIR/content to its content
     #[arg(long, value_name = "DIR", conflicts_with = "metadata")]
     pub(crate) choose_in: Option<PathBuf>,
     /// The list to write
@@ -64,7 +67,8 @@ struct BlobLabels {
 struct ImageRecord {
     /// That of its index or manifest.
     digest: Digest,
-    /// `None` for the runtime's name by id, and for Docker's name of an image whose tag has moved on.
+    /// `None` for the runtime's name by id, and for Docker's name of an image whose tag has moved
+    /// on.
     name: Option<ImageName>,
     /// In Unix milliseconds. containerd sets it at the end of each pull.
     updated_ms: Option<u64>,
@@ -82,7 +86,8 @@ impl ImageRecord {
 }
 
 impl RuntimeImagesArgs {
-    /// The list: a line for each blob and repository, one for each image and name, and one for each image without a name.
+    /// The list: a line for each blob and repository, one for each image and name, and one for each
+    /// image without a name.
     pub(crate) fn read(&self) -> io::Result<String> {
         let metadata = match &self.choose_in {
             Some(directory) => choose_containerd(directory)?,
@@ -102,8 +107,9 @@ impl RuntimeImagesArgs {
     }
 }
 
-/// Links to the content of the kubelet's containerd, and returns the path of its metadata. A node may have several, or the
-/// remains of one. The kubelet's has just recorded this container, so its metadata is the newest.
+/// Links to the content of the kubelet's containerd, and returns the path of its metadata. A node
+/// may have several, or the remains of one. The kubelet's has just recorded this container, so its
+/// metadata is the newest.
 fn choose_containerd(directory: &Path) -> io::Result<PathBuf> {
     let link = directory.join("content");
     // The container may run twice in one pod.
@@ -184,7 +190,8 @@ fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<ImageRe
     Ok(found)
 }
 
-/// Parses the result of Go's `Time.MarshalBinary`: a version, the seconds and nanoseconds in UTC, and the time zone.
+/// Parses the result of Go's `Time.MarshalBinary`: a version, the seconds and nanoseconds in UTC,
+/// and the time zone.
 fn unix_ms(time: &[u8]) -> Option<u64> {
     let [1 | 2, rest @ ..] = time else {
         return None;
@@ -224,10 +231,10 @@ fn labels_of(database: &BoltDatabase, blob: &BoltBucket) -> io::Result<BlobLabel
 
 /// The lines `DIGEST REPOSITORY` of one namespace.
 ///
-/// containerd's labels omit the registry's port, so it comes from the names of the images that contain the blob. A name
-/// alone proves nothing, since any image can be tagged with it. A label whose port is in doubt is left out: a public
-/// repository on one port must not vouch for a private blob from another. The line `doubt DIGEST` then says that the blob has
-/// further sources.
+/// containerd's labels omit the registry's port, so it comes from the names of the images that
+/// contain the blob. A name alone proves nothing, since any image can be tagged with it. A label
+/// whose port is in doubt is left out: a public repository on one port must not vouch for a private
+/// blob from another. The line `doubt DIGEST` then says that the blob has further sources.
 fn source_lines(
     images: &[(Digest, ImageName)],
     blobs: &BTreeMap<Digest, BlobLabels>,
@@ -274,7 +281,8 @@ fn repositories_by_blob<'a>(
     found
 }
 
-/// A registry as in containerd's labels: without its port, and without the brackets of an IPv6 address.
+/// A registry as in containerd's labels: without its port, and without the brackets of an IPv6
+/// address.
 fn host_of(registry: &RegistryName) -> &str {
     let name = registry.as_str();
     let parts = name.rsplit_once(':').filter(|_| registry.has_port());
@@ -366,7 +374,8 @@ mod tests {
         );
     }
 
-    /// The repositories of layer 2, which index 0 contains through manifest 1. All three have the label `host` = `a`.
+    /// The repositories of layer 2, which index 0 contains through manifest 1. All three have the
+    /// label `host` = `a`.
     fn sources_of_layer(host: &str, images: &[(u8, &str)]) -> String {
         let digest = |number: u8| Digest::sha256(&[number]);
         let blobs = BTreeMap::from([0_u8, 1, 2].map(|number| {

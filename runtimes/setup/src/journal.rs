@@ -20,7 +20,8 @@ use crate::file_kind::FileKind;
 use crate::host::{FileState, HostRoot};
 use crate::step::FileStep;
 
-/// The version of the journal's format. Format 1 has no choices. Journals of a later version are not touched.
+/// The version of the journal's format. Format 1 has no choices. Journals of a later version are
+/// not touched.
 const FORMAT: u32 = 2;
 const FILE: &str = "journal.json";
 const BACKUPS: &str = "backups";
@@ -212,7 +213,8 @@ impl JournalDirectory {
         self.directory.join(FILE).exists()
     }
 
-    /// Moves backups without a journal out of the way of [`Self::tidy`]: they may be the only originals.
+    /// Moves backups without a journal out of the way of [`Self::tidy`]: they may be the only
+    /// originals.
     pub(crate) fn keep_orphans(&self) -> Result<(), JournalError> {
         let backups = self.directory.join(BACKUPS);
         if self.has_journal() || !backups.exists() {

@@ -1,10 +1,10 @@
-//! Edits and checks the files that make container runtimes pull through a mirror. It sends no request, and neither prints
-//! nor logs.
+//! Edits and checks the files that make container runtimes pull through a mirror. It sends no
+//! request, and neither prints nor logs.
 //!
-//! Only the necessary settings are written; keys, comments and their order in files of other programs and
-//! people stay. A journal records the original contents. A runtime that cannot be configured without side
-//! effects is refused, and the other runtimes are still set up. A run that is interrupted at any point is
-//! rolled back, and no service is restarted.
+//! Only the necessary settings are written; keys, comments and their order in files of other
+//! programs and people stay. A journal records the original contents. A runtime that cannot be
+//! configured without side effects is refused, and the other runtimes are still set up. A run that
+//! is interrupted at any point is rolled back, and no service is restarted.
 //!
 //! ```text
 //! session   one run on a host: recover, plan, apply, probe, then commit or roll back

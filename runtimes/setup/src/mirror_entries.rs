@@ -1,20 +1,22 @@
 //! The addresses under which runtimes list the mirror.
 //!
-//! A runtime may have a route, a proxy or a login that the mirror lacks. So the first entry sends it on to the registry where the
-//! mirror would serve a held tag. Only the second entry, the mirror's plain address, serves that tag, and it is listed only after
-//! the registry's own hosts.
+//! A runtime may have a route, a proxy or a login that the mirror lacks. So the first entry sends
+//! it on to the registry where the mirror would serve a held tag. Only the second entry, the
+//! mirror's plain address, serves that tag, and it is listed only after the registry's own hosts.
 
 use crate::host_list::host_of;
 
 /// The path of the first entry.
 pub(crate) const FIRST: &str = "/first";
-/// The path of a first entry that existing files may have. Neither it nor the entry after it serves a held tag.
+/// The path of a first entry that existing files may have. Neither it nor the entry after it serves
+/// a held tag.
 pub(crate) const REDIRECT: &str = "/redirect";
-/// Begins the paths for a runtime that may have a login which it shows no mirror. There the mirror resolves a tag only if the login
-/// makes no difference, or if the client has logged in at the mirror.
+/// Begins the paths for a runtime that may have a login which it shows no mirror. There the mirror
+/// resolves a tag only if the login makes no difference, or if the client has logged in at the
+/// mirror.
 pub(crate) const DIGESTS: &str = "/digests";
-/// [`FIRST`] for containers/image, which puts no path before `/v2`. It follows the registry's name, because logins and the
-/// settings for signatures apply to all paths below their own.
+/// [`FIRST`] for containers/image, which puts no path before `/v2`. It follows the registry's name,
+/// because logins and the settings for signatures apply to all paths below their own.
 pub(crate) const FIRST_ELEMENT: &str = "darner__first";
 
 /// [`DIGESTS`] for containers/image.
@@ -27,7 +29,8 @@ pub(crate) fn is_entry_of(url: &str, mirror: &str) -> bool {
     url == mirror || url == outside_loopback(&mirror)
 }
 
-/// The same URL or `host:port` with `0.0.0.0` in place of the loopback address, as Docker's classic image store needs it.
+/// The same URL or `host:port` with `0.0.0.0` in place of the loopback address, as Docker's classic
+/// image store needs it.
 pub(crate) fn outside_loopback(mirror: &str) -> String {
     let address = host_of(mirror);
     match address.split_once(':') {

@@ -69,7 +69,8 @@ impl NodeCommand {
         matches!(self, Self::HostsFile(file) if file.keep)
     }
 
-    /// A command that repeats must end when this changes, since only a new container gets new mounts.
+    /// A command that repeats must end when this changes, since only a new container gets new
+    /// mounts.
     pub fn mounts(&self) -> Option<SidecarMounts> {
         match self {
             Self::HostsFile(file) => file.mounts(),
@@ -85,7 +86,8 @@ impl NodeCommand {
         }
     }
 
-    /// The registries that a command which repeats takes for failing, until the mirror says otherwise.
+    /// The registries that a command which repeats takes for failing, until the mirror says
+    /// otherwise.
     pub fn earlier_failing(&self) -> Vec<String> {
         match self {
             Self::HostsFile(file) => file.earlier_failing(),
@@ -106,7 +108,8 @@ impl NodeCommand {
 
     /// Runs the command once and returns its output. A failure leaves no partly written file.
     ///
-    /// `ask_mirror` is called only if a hosts.toml names other hosts, or containerd has a login. `warn` gets an error that does not fail the command.
+    /// `ask_mirror` is called only if a hosts.toml names other hosts, or containerd has a login.
+    /// `warn` gets an error that does not fail the command.
     pub async fn run(
         &self,
         failing: &[RegistryName],
@@ -163,8 +166,8 @@ fn list_images(images: &RuntimeImagesArgs) -> Result<(WriteOutcome, String), Nod
     Ok((done, format!("{} entries", list.lines().count())))
 }
 
-/// Replaces the file atomically, since another process may read it at any moment. Follows no link in its directory, which may
-/// belong to the mirror while this runs as root.
+/// Replaces the file atomically, since another process may read it at any moment. Follows no link
+/// in its directory, which may belong to the mirror while this runs as root.
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<WriteOutcome> {
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)?;

@@ -1,7 +1,8 @@
 //! Copies containerd's settings for a container that must not see the node's own files.
 //!
-//! The copy has the node's paths and links, so the same code reads both. It has config files and `hosts.toml` files without
-//! their credentials, and the CA certificates that they name. Of keys and all other files it has at most the names.
+//! The copy has the node's paths and links, so the same code reads both. It has config files and
+//! `hosts.toml` files without their credentials, and the CA certificates that they name. Of keys
+//! and all other files it has at most the names.
 
 use std::collections::BTreeSet;
 use std::path::Path;

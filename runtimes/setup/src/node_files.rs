@@ -1,9 +1,11 @@
-//! `darner setup node-files`: the step of the init container that sees the node's `/etc`, so that the long-running containers need not.
+//! `darner setup node-files`: the step of the init container that sees the node's `/etc`, so that
+//! the long-running containers need not.
 //!
-//! A DaemonSet has the same volumes on all nodes. But the directory of `hosts.toml` files differs between nodes, and a pod does
-//! not start if a volume cannot be created in a read-only `/etc`. So the sidecar's volumes are paths in a directory of links,
-//! which this command fills for its node. The container runtime follows them when it creates the sidecar, as the CRI specifies.
-//! No long-running container may mount that directory itself.
+//! A DaemonSet has the same volumes on all nodes. But the directory of `hosts.toml` files differs
+//! between nodes, and a pod does not start if a volume cannot be created in a read-only `/etc`. So
+//! the sidecar's volumes are paths in a directory of links, which this command fills for its node.
+//! The container runtime follows them when it creates the sidecar, as the CRI specifies. No
+//! long-running container may mount that directory itself.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -34,8 +36,8 @@ pub struct NodeFilesArgs {
     /// Copy containerd's settings and CA certificates here, without credentials; may be repeated
     #[arg(long, value_name = "DIR", required = true)]
     pub(crate) copy_to: Vec<PathBuf>,
-    /// Create the found directory, and link DIR/containerd/certs.d to it. Link DIR/etc/docker/certs.d to
-    /// /etc/docker/certs.d, if containerd reads that too
+    /// Create the found directory, and link DIR/containerd/certs.d to it. Link
+    /// DIR/etc/docker/certs.d to /etc/docker/certs.d, if containerd reads that too
     #[arg(long, value_name = "DIR", requires = "find_certs_dir")]
     pub(crate) links: Option<PathBuf>,
 }
@@ -98,10 +100,12 @@ impl NodeFilesArgs {
         own.map(drop)
     }
 
-    /// The entry behind the sidecar's read-only mount of Docker's directory. `own` is the directory that the sidecar writes.
+    /// The entry behind the sidecar's read-only mount of Docker's directory. `own` is the directory
+    /// that the sidecar writes.
     ///
-    /// Docker's directory is often missing until an operator adds a CA, and this container cannot write to `/etc`. So the link
-    /// leads to `/etc`, where the runtime creates the directory for the mount. On a read-only node that would fail the sidecar.
+    /// Docker's directory is often missing until an operator adds a CA, and this container cannot
+    /// write to `/etc`. So the link leads to `/etc`, where the runtime creates the directory for
+    /// the mount. On a read-only node that would fail the sidecar.
     fn docker_volume(&self, own: Option<&Path>) -> (&'static str, TreeEntry) {
         let (node, docker) = (self.directory.node(), Path::new(DOCKER_CERTS_DIR));
         let later = self.directory.later_roots();
@@ -114,7 +118,8 @@ impl NodeFilesArgs {
         }
     }
 
-    /// Creates a directory of the node that must stay below its parent, and returns its path without links.
+    /// Creates a directory of the node that must stay below its parent, and returns its path
+    /// without links.
     fn create(&self, directory: &Path) -> Result<PathBuf, String> {
         let target = self
             .real_path(directory, directory.parent().unwrap_or(directory))

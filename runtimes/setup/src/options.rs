@@ -28,8 +28,8 @@ pub struct SetupOptions {
     /// Whether only these registries are set up.
     pub only: bool,
     pub adopt: Adoption,
-    /// Whether Docker, Podman and CRI-O get the mirror's second entry. The mirror cannot see their images, so a held tag could
-    /// replace a newer one.
+    /// Whether Docker, Podman and CRI-O get the mirror's second entry. The mirror cannot see their
+    /// images, so a held tag could replace a newer one.
     pub held_tags: bool,
     /// Whether containerd is to remove layers once they are unpacked.
     pub discard_unpacked_layers: bool,
@@ -41,7 +41,8 @@ pub struct SetupOptions {
     pub fast_unpack_for_docker: bool,
     /// Where the mirror reads its registries; empty if it has not said so.
     pub upstreams: Vec<MirrorUpstream>,
-    /// The runtimes that the user has not named. Those that the host does not use are passed over in silence.
+    /// The runtimes that the user has not named. Those that the host does not use are passed over
+    /// in silence.
     pub unnamed_runtimes: Vec<RuntimeFamily>,
     /// What the journal is to keep for the next run.
     pub choices: SetupChoices,
@@ -111,8 +112,8 @@ impl SetupOptions {
         names
     }
 
-    /// Whether a login at `host` may change the image that a tag resolves to, as it does in a virtual repository. containerd
-    /// gives a mirror no login from its own settings.
+    /// Whether a login at `host` may change the image that a tag resolves to, as it does in a
+    /// virtual repository. containerd gives a mirror no login from its own settings.
     pub(crate) fn login_may_change_tags(&self, host: &RegistryName) -> bool {
         let registry = host.clone().without_alias();
         let same = self.upstreams.iter().filter(|it| it.is_same_for_all);
@@ -123,7 +124,8 @@ impl SetupOptions {
         !same.any(|name| name == registry.as_str())
     }
 
-    /// Whether a runtime that sends the mirror no credentials must resolve the tags of the registry `name` itself.
+    /// Whether a runtime that sends the mirror no credentials must resolve the tags of the registry
+    /// `name` itself.
     pub(crate) fn needs_login_for_tags(&self, name: &str) -> bool {
         !name
             .parse()
@@ -152,7 +154,8 @@ impl SetupOptions {
         ))
     }
 
-    /// What the `[host]` tables of a registry's directory need for [`Self::ca_in`] the folder `place` beside that directory.
+    /// What the `[host]` tables of a registry's directory need for [`Self::ca_in`] the folder
+    /// `place` beside that directory.
     pub(crate) fn host_fields(&self, place: &str) -> HostFields {
         HostFields {
             ca: self

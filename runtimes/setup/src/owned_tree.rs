@@ -1,4 +1,5 @@
-//! The whole content of a directory that belongs to a mirror's pod. Writing it removes all else there, and follows no link.
+//! The whole content of a directory that belongs to a mirror's pod. Writing it removes all else
+//! there, and follows no link.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
@@ -9,7 +10,8 @@ use crate::error::NodeError;
 use crate::node::write;
 use crate::step::FileStep;
 
-/// A directory with content and without this file is refused, so that a mistyped path deletes nothing.
+/// A directory with content and without this file is refused, so that a mistyped path deletes
+/// nothing.
 const MARKER: &str = ".darner";
 
 /// By absolute paths, with the directory as their root.

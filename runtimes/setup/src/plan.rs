@@ -206,7 +206,8 @@ impl HostView<'_> {
                 faults.push(fault);
             }
         }
-        // A runtime may read the files at any moment, so settings go before the hosts.toml files that they refer to.
+        // A runtime may read the files at any moment, so settings go before the hosts.toml files
+        // that they refer to.
         let entries = self.journal.files.iter().rev();
         for (path, entry) in entries.filter(|(_, entry)| entry.runtime == runtime) {
             if targets.iter().any(|target| target.path == *path) {

@@ -1,4 +1,5 @@
-//! Recognises the Kubernetes platforms on which a mirror's pod cannot configure the runtime with the chart's defaults.
+//! Recognises the Kubernetes platforms on which a mirror's pod cannot configure the runtime with
+//! the chart's defaults.
 
 use darner_service::kubernetes::NodeStatus;
 

@@ -1,4 +1,5 @@
-//! The outcome of the test that decides whether a run is committed. The caller of a run tests the mirror.
+//! The outcome of the test that decides whether a run is committed. The caller of a run tests the
+//! mirror.
 
 /// The results of the test, for the user.
 #[derive(Debug, Default)]

@@ -1,11 +1,14 @@
-//! The settings that fast unpacking must honour, and that containerd does not report through its API.
+//! The settings that fast unpacking must honour, and that containerd does not report through its
+//! API.
 //!
-//! containerd does not name its config file either, and a node may have the file of another containerd in the usual place. So
-//! a file counts as *confirmed* only if the user has named it, or if its root and socket are those of the running containerd.
-//! Any other file can only make the settings more cautious.
+//! containerd does not name its config file either, and a node may have the file of another
+//! containerd in the usual place. So a file counts as *confirmed* only if the user has named it, or
+//! if its root and socket are those of the running containerd. Any other file can only make the
+//! settings more cautious.
 //!
-//! containerd can be set to sync unpacked files, with `image_pull_with_sync_fs` or the diff service's `sync_fs`. So fast unpacking
-//! syncs the file system once for each image, unless a confirmed file has neither setting.
+//! containerd can be set to sync unpacked files, with `image_pull_with_sync_fs` or the diff
+//! service's `sync_fs`. So fast unpacking syncs the file system once for each image, unless a
+//! confirmed file has neither setting.
 
 use std::path::Path;
 
@@ -40,7 +43,8 @@ pub struct RunningContainerd<'a> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ContainerdPullSettings {
-    /// The downloads that may run at once, for all pulls together; `usize::MAX` if there is no such limit.
+    /// The downloads that may run at once, for all pulls together; `usize::MAX` if there is no such
+    /// limit.
     pub download_slots: usize,
     /// Whether unpacked files may have to survive a power cut.
     pub syncs: bool,
@@ -56,7 +60,8 @@ impl ContainerdPullSettings {
             .as_ref()
             .filter(|it| named.is_some() || running.has(it));
         let lowest = files.as_ref().map_or(UNKNOWN_DOWNLOAD_SLOTS, lowest_slots);
-        // containerd before 2.1 limits each pull by itself. One slot still shows that the operator wants no parallel downloads.
+        // containerd before 2.1 limits each pull by itself. One slot still shows that the operator
+        // wants no parallel downloads.
         let is_old = ProgramVersion::find(running.version).is_some_and(|it| !it.is_at_least(2, 1));
         Self {
             download_slots: match confirmed {
@@ -139,8 +144,8 @@ impl RunningContainerd<'_> {
     }
 }
 
-/// Whether the files have the CRI, and neither SELinux, another snapshotter nor a single slot. This is only for advice: the
-/// running containerd decides.
+/// Whether the files have the CRI, and neither SELinux, another snapshotter nor a single slot. This
+/// is only for advice: the running containerd decides.
 pub(crate) fn allows_fast_unpack(host: &HostRoot) -> bool {
     read(host, node_config(host)).is_some_and(|files| {
         let all_are = |snapshotter| {
@@ -169,7 +174,8 @@ pub(crate) fn unpacks_in_parallel(host: &HostRoot) -> bool {
     })
 }
 
-/// `None` if a file is invalid or missing. A pod sees only some of the node's directories, so an import may be missing there.
+/// `None` if a file is invalid or missing. A pod sees only some of the node's directories, so an
+/// import may be missing there.
 fn read(host: &HostRoot, config: &Path) -> Option<ContainerdSettings> {
     let is_complete = std::cell::Cell::new(true);
     let files = ContainerdSettings::read_from(config, host, None, |path| {

@@ -1,7 +1,8 @@
-//! Finds out from the runtimes' files what they would get from the mirror in an outage, for `darner images --outage`.
+//! Finds out from the runtimes' files what they would get from the mirror in an outage, for
+//! `darner images --outage`.
 //!
-//! It judges by the [entries](crate::mirror_entries) that the files list, whoever wrote them. A runtime whose files do not name the
-//! mirror at all may not be in use, and does not count.
+//! It judges by the [entries](crate::mirror_entries) that the files list, whoever wrote them. A
+//! runtime whose files do not name the mirror at all may not be in use, and does not count.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -99,7 +100,8 @@ fn of_containerd(host: &HostRoot, mirror: &str, signs: RuntimeSigns) -> Option<R
     let directories = in_effect(roots.iter().map(HostsRoot::directories));
     let mut covers =
         ListedCovers::of_directories(directories, mirror, RuntimeCover::NeedsDirectory);
-    // While `_default` is another program's, the sidecar writes no directory, and so none for the built-in registries.
+    // While `_default` is another program's, the sidecar writes no directory, and so none for the
+    // built-in registries.
     if signs.has_sidecar
         && covers.others == RuntimeCover::NeedsDirectory
         && covers.has(|it| it == RuntimeCover::HeldTags)
@@ -110,7 +112,8 @@ fn of_containerd(host: &HostRoot, mirror: &str, signs: RuntimeSigns) -> Option<R
     covers.if_mirror_is_named()
 }
 
-/// Setup names the mirror in `daemon.json` if Docker may have the classic image store, which pulls past the files in `certs.d`.
+/// Setup names the mirror in `daemon.json` if Docker may have the classic image store, which pulls
+/// past the files in `certs.d`.
 fn of_docker(host: &HostRoot, mirror: &str) -> Option<RuntimeCovers> {
     let text = host.text(docker::FILE).unwrap_or_default();
     let settings: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
@@ -172,7 +175,8 @@ fn hosts_of(text: &str) -> Vec<String> {
     Vec::from_iter(all.filter(|it| resolves(it.1)).map(|it| it.0.to_owned()))
 }
 
-/// What a runtime gets that has these hosts for a registry. `lacking` is the result if no entry gives it held tags.
+/// What a runtime gets that has these hosts for a registry. `lacking` is the result if no entry
+/// gives it held tags.
 fn cover_of(
     hosts: impl IntoIterator<Item = impl AsRef<str>>,
     mirror: &str,

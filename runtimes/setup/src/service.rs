@@ -1,5 +1,6 @@
-//! Lets the mirror's systemd service read the layers of the host's containerd, so that each is on the disk once. The unit
-//! and the example settings cover containerd's default directory; other hosts get a drop-in.
+//! Lets the mirror's systemd service read the layers of the host's containerd, so that each is on
+//! the disk once. The unit and the example settings cover containerd's default directory; other
+//! hosts get a drop-in.
 
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
@@ -45,7 +46,8 @@ pub(crate) fn drop_ins(host: &HostRoot) -> Vec<TargetFile> {
     drop_ins.collect()
 }
 
-/// Plans to write `drop_ins`, and to remove all others. The mirror works without them, so a fault is only a warning.
+/// Plans to write `drop_ins`, and to remove all others. The mirror works without them, so a fault
+/// is only a warning.
 pub(crate) fn plan(
     view: HostView<'_>,
     drop_ins: &[TargetFile],
@@ -59,7 +61,8 @@ pub(crate) fn plan(
     })
 }
 
-/// The data directory of the containerd that has the host's images. A host may have several: that of Kubernetes is first.
+/// The data directory of the containerd that has the host's images. A host may have several: that
+/// of Kubernetes is first.
 fn containerd_root(host: &HostRoot) -> Option<PathBuf> {
     let roots = [
         "/var/lib/rancher/k3s/agent/containerd".into(),
@@ -75,8 +78,8 @@ fn containerd_root(host: &HostRoot) -> Option<PathBuf> {
     signs.into_iter().find_map(first_with).cloned()
 }
 
-/// Creates the content folder of the containerd with this metadata file, if its data directory exists. containerd 2 would
-/// do so only at its first pull, which is too late for the unit's mount.
+/// Creates the content folder of the containerd with this metadata file, if its data directory
+/// exists. containerd 2 would do so only at its first pull, which is too late for the unit's mount.
 pub(crate) fn create_content_folder(metadata: &Path) -> Result<(), NodeError> {
     let root = metadata.ancestors().nth(2);
     let Some(root) = root.filter(|root| metadata.ends_with(METADATA) && root.is_dir()) else {
@@ -100,7 +103,8 @@ fn docker_root(host: &HostRoot) -> PathBuf {
     configured.unwrap_or_else(|| "/var/lib/docker".into())
 }
 
-/// `None` if the role has no settings, needs no drop-in, or reads a folder that the operator has chosen.
+/// `None` if the role has no settings, needs no drop-in, or reads a folder that the operator has
+/// chosen.
 fn drop_in(host: &HostRoot, role: &str, root: &Path) -> Option<TargetFile> {
     let settings = host.text(format!("/etc/darner/{role}.toml"))?;
     let settings: toml::Table = settings.parse().ok()?;

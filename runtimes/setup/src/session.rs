@@ -67,7 +67,8 @@ impl SetupRun {
         self.host.is_running()
     }
 
-    /// Changes the files and then calls `probe`, which tests the mirror. Its failure, SIGINT or SIGTERM rolls the changes back.
+    /// Changes the files and then calls `probe`, which tests the mirror. Its failure, SIGINT or
+    /// SIGTERM rolls the changes back.
     pub async fn set_up(
         self,
         runtimes: &[RuntimeFamily],

@@ -1,5 +1,6 @@
-//! Gives a mirror in a pod the CA certificates that its node's runtime trusts: a copy of all of them when the pod starts, and a
-//! mount of the node's CA bundle for those that an operator adds later.
+//! Gives a mirror in a pod the CA certificates that its node's runtime trusts: a copy of all of
+//! them when the pod starts, and a mount of the node's CA bundle for those that an operator adds
+//! later.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::symlink;
@@ -20,7 +21,8 @@ const BUNDLES: [&str; 4] = [
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
 ];
 const DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
-/// The bundles that `update-ca-certificates` and `update-ca-trust` write: the path that Go programs read, and the real file.
+/// The bundles that `update-ca-certificates` and `update-ca-trust` write: the path that Go programs
+/// read, and the real file.
 const GENERATED_BUNDLES: [(&str, &str); 3] = [
     (DEBIAN_BUNDLE, DEBIAN_BUNDLE),
     (RED_HAT_BUNDLE, RED_HAT_BUNDLE),
@@ -39,7 +41,8 @@ const END: &str = "-----END CERTIFICATE-----";
 
 /// Copy the CA certificates of a node into one file
 ///
-/// A mirror with the file's directory in SSL_CERT_DIR then trusts the registries that the node's runtime trusts.
+/// A mirror with the file's directory in SSL_CERT_DIR then trusts the registries that the node's
+/// runtime trusts.
 #[derive(Debug, Args)]
 pub struct TrustStoreArgs {
     /// Where the node's /etc is mounted, without the /etc
@@ -71,9 +74,10 @@ impl TrustStoreArgs {
     }
 }
 
-/// Links the mirror's volume to the directory of the node's bundle, as [`crate::node_files`] does for the sidecar, and returns
-/// the bundle's path on the node. The volume is a directory because updates replace the bundle by a rename. Without a usable
-/// bundle, the volume is an empty directory, so that the pod still starts.
+/// Links the mirror's volume to the directory of the node's bundle, as [`crate::node_files`] does
+/// for the sidecar, and returns the bundle's path on the node. The volume is a directory because
+/// updates replace the bundle by a rename. Without a usable bundle, the volume is an empty
+/// directory, so that the pod still starts.
 pub(crate) fn link_volume(node: &HostRoot, links: &Path) -> Result<&'static Path, String> {
     let bundle = find_bundle(node);
     let entry = match bundle.as_ref().ok().and_then(|it| it.parent()) {
@@ -86,8 +90,8 @@ pub(crate) fn link_volume(node: &HostRoot, links: &Path) -> Result<&'static Path
     bundle
 }
 
-/// Creates `link` to the mounted bundle, for a directory in `SSL_CERT_DIR`. The mount itself must not be in that variable: Red
-/// Hat's directory also has the CAs for email and code signing.
+/// Creates `link` to the mounted bundle, for a directory in `SSL_CERT_DIR`. The mount itself must
+/// not be in that variable: Red Hat's directory also has the CAs for email and code signing.
 pub(crate) fn link_mounted_bundle(bundle: &Path, link: &Path) -> io::Result<()> {
     if link.is_symlink() {
         fs::remove_file(link)?;

@@ -1,7 +1,8 @@
-//! Hosts that cannot reach a registry which other hosts can reach, or only slowly. Their leases only delay each layer, so they
-//! get theirs last.
+//! Hosts that cannot reach a registry which other hosts can reach, or only slowly. Their leases
+//! only delay each layer, so they get theirs last.
 //!
-//! That begins when a host has failed two blobs or has lost its lease to a faster one, and lasts a minute.
+//! That begins when a host has failed two blobs or has lost its lease to a faster one, and lasts a
+//! minute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

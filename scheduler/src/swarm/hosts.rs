@@ -15,19 +15,20 @@ use super::overlay::OverlayNode;
 use super::pings::PingRound;
 use super::{MAX_HOSTS, SessionId};
 
-/// A node's base rate limit. It may fetch fifty small files a second, and sends four messages for each: join, progress,
-/// leave and inventory.
+/// A node's base rate limit. It may fetch fifty small files a second, and sends four messages for
+/// each: join, progress, leave and inventory.
 const MESSAGES_PER_SECOND: u64 = 250;
 /// Additional messages per second for each task: two progress reports, a join and a leave.
 const MESSAGES_PER_TASK: u64 = 4;
-/// The burst limit, equal to a node's queue for one scheduler. After a reconnect a node sends all its tasks and its
-/// whole inventory at once.
+/// The burst limit, equal to a node's queue for one scheduler. After a reconnect a node sends all
+/// its tasks and its whole inventory at once.
 const MESSAGE_BURST: u64 = 1024;
 /// Seeds named as owners of repositories; a cluster has a few.
 const MAX_SEED_OWNERS: usize = 64;
 /// Mirrors named as owners of repositories in which no seed has a part.
 const MAX_MIRROR_OWNERS: usize = 8;
-/// Limit of remembered host ids. A host that reconnects gets its old number while its id is remembered.
+/// Limit of remembered host ids. A host that reconnects gets its old number while its id is
+/// remembered.
 const MAX_NAMES: usize = 4 * MAX_HOSTS;
 
 /// A live session and its host.
@@ -77,11 +78,13 @@ impl ConnectedNode {
         self.session
     }
 
-    /// Records a message for the keep-alive and the rate limit. Returns `false` if the node exceeds the limit.
+    /// Records a message for the keep-alive and the rate limit. Returns `false` if the node exceeds
+    /// the limit.
     pub(super) fn admit_message(&mut self, now: Duration) -> bool {
         let rate = MESSAGES_PER_SECOND + MESSAGES_PER_TASK * self.tasks.len() as u64;
         let passed = now.saturating_sub(self.last_message_at).as_micros();
-        // Messages per second times microseconds gives millionths of a message; tokens are thousandths.
+        // Messages per second times microseconds gives millionths of a message; tokens are
+        // thousandths.
         let earned = u64::try_from(passed)
             .unwrap_or(u64::MAX)
             .saturating_mul(rate)
@@ -163,7 +166,8 @@ impl Hosts {
         self.names.get(id).copied()
     }
 
-    /// Returns the remembered number of `id`, or assigns a new one. `is_needed` protects a number from eviction.
+    /// Returns the remembered number of `id`, or assigns a new one. `is_needed` protects a number
+    /// from eviction.
     pub(super) fn number(
         &mut self,
         id: &HostId,

@@ -1,6 +1,7 @@
 //! Which nodes hold which complete content and repository records.
 //!
-//! A holding costs two numbers of four bytes: the session's in the key's list, and the key's in the session's list.
+//! A holding costs two numbers of four bytes: the session's in the key's list, and the key's in the
+//! session's list.
 
 use std::collections::HashMap;
 
@@ -9,8 +10,8 @@ use darner_proto::digest::Digest;
 use super::numbers::NumberMap;
 use super::{SchedulerState, SessionId};
 
-/// Keys kept per host. Beyond this a new key evicts another. The host still serves the evicted key, but the scheduler
-/// finds it only by asking.
+/// Keys kept per host. Beyond this a new key evicts another. The host still serves the evicted key,
+/// but the scheduler finds it only by asking.
 const MAX_KEYS_PER_HOST: usize = 50_000;
 /// Pairs of key and holder in all, at 8 to 16 bytes each.
 const MAX_ENTRIES: usize = 20_000_000;
@@ -129,8 +130,8 @@ impl HolderIndex {
         true
     }
 
-    /// The key to evict for `new` if the host is at its limit. The choice is random, because the scheduler does not
-    /// know which key is used least.
+    /// The key to evict for `new` if the host is at its limit. The choice is random, because the
+    /// scheduler does not know which key is used least.
     fn key_to_evict(&self, session: SessionId, new: &Digest) -> Option<Digest> {
         let keys = &self.sessions[*self.slots.get(&session)? as usize].keys;
         if keys.len() < MAX_KEYS_PER_HOST || self.holds(session, new) {
@@ -266,7 +267,8 @@ impl SchedulerState {
         if self.tasks.contains_key(key) {
             self.finish_lease(key, session);
             self.holder_appeared(key, session);
-            // For example, a restarted seed is back: nodes that read upstream in its place can fetch from it again.
+            // For example, a restarted seed is back: nodes that read upstream in its place can
+            // fetch from it again.
             if self.has_holder(key) {
                 self.revoke_all(key);
             }

@@ -6,18 +6,20 @@
 //!           +--(returned, expired, revoked; the reader does not reconnect in time)
 //! ```
 //!
-//! In order: granting a lease, finding the next reader, inviting seeds, nodes that join with a lease, and
-//! ending a lease.
+//! In order: granting a lease, finding the next reader, inviting seeds, nodes that join with a
+//! lease, and ending a lease.
 //!
-//! A node does not read upstream merely because it has found no peer. The scheduler decides which node reads, so the
-//! number of reads does not depend on timing.
+//! A node does not read upstream merely because it has found no peer. The scheduler decides which
+//! node reads, so the number of reads does not depend on timing.
 //!
-//! - Seeds get the leases, in proportion to their `weight`. Without seeds a mirror does. A seed is skipped for content
-//!   above the size that it accepts.
-//! - One node reads all of a blob, on as many connections as it needs. A second reader's part would wait on disk until the
-//!   digest and the clients reach it.
-//! - A lease ends when its holder stops reporting. The pieces that no node holds are then leased again.
-//! - If upstream refuses a seed, one other seed and then a mirror try. After that each node tries for itself.
+//! - Seeds get the leases, in proportion to their `weight`. Without seeds a mirror does. A seed is
+//!   skipped for content above the size that it accepts.
+//! - One node reads all of a blob, on as many connections as it needs. A second reader's part would
+//!   wait on disk until the digest and the clients reach it.
+//! - A lease ends when its holder stops reporting. The pieces that no node holds are then leased
+//!   again.
+//! - If upstream refuses a seed, one other seed and then a mirror try. After that each node tries
+//!   for itself.
 //! - Leases are numbered, and a message about an old number changes nothing.
 //! - For every 64 nodes in a task, a seed is invited to keep a copy.
 
@@ -243,7 +245,8 @@ impl SchedulerState {
         }
         let has_progress =
             gained || progress.upstream_bytes > 0 || progress.upstream_ranges.is_some();
-        // A reader that waits keeps its lease. Only a trial shows whether another node would do better.
+        // A reader that waits keeps its lease. Only a trial shows whether another node would do
+        // better.
         if has_progress || progress.queued {
             lease.extend_deadline(now);
         }
@@ -270,10 +273,11 @@ impl SchedulerState {
 
 // Finds a reader for pieces that no node holds.
 //
-// When no candidate is left, the task is *exhausted*. All participants get `NoSource`, and for a moment so do nodes
-// that join. A thousand pulls of missing content thus cost upstream three leases at most, the last of them a mirror's.
-// Upstream may refuse one reader and accept another: the first may have a wrong credential, an old address, or another
-// mirror of the registry in its settings.
+// When no candidate is left, the task is *exhausted*. All participants get `NoSource`, and for a
+// moment so do nodes that join. A thousand pulls of missing content thus cost upstream three leases
+// at most, the last of them a mirror's. Upstream may refuse one reader and accept another: the
+// first may have a wrong credential, an old address, or another mirror of the registry in its
+// settings.
 
 /// Readers tried in a row without one piece gained.
 const MAX_TRIES: u32 = 4;
@@ -282,8 +286,8 @@ const MAX_TRIES_PER_HOST: u32 = 2;
 const BACKOFF: Pauses = Pauses::new(Duration::from_millis(500), Duration::from_secs(4));
 /// How long the result "no source" is cached.
 const EXHAUSTED_TTL: Duration = Duration::from_secs(1);
-/// The interval at which `NoSource` is repeated. A node that still gets pieces from peers carries on after the first
-/// one, and needs another once its peers have nothing more.
+/// The interval at which `NoSource` is repeated. A node that still gets pieces from peers carries
+/// on after the first one, and needs another once its peers have nothing more.
 const EXHAUSTED_RESEND: Duration = Duration::from_secs(1);
 
 /// The state of the search for a reader.
@@ -363,7 +367,8 @@ impl Sourcing {
         last.unwrap_or(ReturnReason::Unavailable)
     }
 
-    /// The hosts that have failed since the last piece, if upstream was unavailable to the last of them.
+    /// The hosts that have failed since the last piece, if upstream was unavailable to the last of
+    /// them.
     fn without_upstream(&self) -> impl Iterator<Item = &HostId> {
         let search = self.search().filter(|search| search.tries > 0);
         let search = search.filter(|one| one.last_reason == Some(ReturnReason::Unavailable));
@@ -422,7 +427,8 @@ impl Sourcing {
 }
 
 impl SchedulerState {
-    /// Leases the pieces that are neither held nor leased, if the task has participants and is not backing off.
+    /// Leases the pieces that are neither held nor leased, if the task has participants and is not
+    /// backing off.
     pub(super) fn assign_leases(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get(id) else {
             return;
@@ -483,9 +489,10 @@ impl SchedulerState {
         Some(())
     }
 
-    /// Possible readers, best first: seeds in the task's weighted rendezvous order, then participants in join order.
-    /// Hosts that have failed come last, and so do all seeds once two readers have failed: seeds often share their way to
-    /// upstream. Only participants can read private content. Windows follow the nodes that store, the furthest first.
+    /// Possible readers, best first: seeds in the task's weighted rendezvous order, then
+    /// participants in join order. Hosts that have failed come last, and so do all seeds once two
+    /// readers have failed: seeds often share their way to upstream. Only participants can read
+    /// private content. Windows follow the nodes that store, the furthest first.
     pub(super) fn candidates(&self, id: &TaskId) -> Vec<SessionId> {
         let Some(task) = self.tasks.get(id) else {
             return Vec::new();
@@ -582,8 +589,8 @@ impl SchedulerState {
         }
     }
 
-    /// Retries an exhausted task if a joining node brings a new source or the cached result has expired. Otherwise
-    /// returns the reason why there is no source.
+    /// Retries an exhausted task if a joining node brings a new source or the cached result has
+    /// expired. Otherwise returns the reason why there is no source.
     pub(super) fn retry_exhausted(
         &mut self,
         id: &TaskId,
@@ -604,8 +611,9 @@ impl SchedulerState {
 
 // Replicates popular content on several seeds.
 
-/// Participants per seed. A seed serves dozens of children, which serve their own. With more participants another seed
-/// stores the content too, for nodes that pull after the first wave has left.
+/// Participants per seed. A seed serves dozens of children, which serve their own. With more
+/// participants another seed stores the content too, for nodes that pull after the first wave has
+/// left.
 const CHILDREN_PER_SEED: usize = 64;
 /// Seeds invited to replicate one task.
 const MAX_INVITED: usize = 64;
@@ -613,8 +621,9 @@ const MAX_INVITED: usize = 64;
 impl SchedulerState {
     /// Invites more seeds to replicate popular content, in weighted rendezvous order.
     ///
-    /// Called when a mirror has finished. Any earlier, a seed would spend its links on the copy while the swarm waits for
-    /// another layer that only it can send. Also called when a window joins, since windows that drift apart depend on the copies.
+    /// Called when a mirror has finished. Any earlier, a seed would spend its links on the copy
+    /// while the swarm waits for another layer that only it can send. Also called when a window
+    /// joins, since windows that drift apart depend on the copies.
     pub(super) fn invite_seeds(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get_mut(id).filter(|_| !id.is_private_task()) else {
             return;
@@ -674,7 +683,8 @@ impl SchedulerState {
             // The node joined on its own before the grant reached it.
             (None, Some(own)) if !task.leases[own].is_orphaned() => {}
             (None, Some(own)) => {
-                // The node reconnected without the lease, so it has lost it, or the grant is still on its way.
+                // The node reconnected without the lease, so it has lost it, or the grant is still
+                // on its way.
                 let lease = task.leases.remove(own);
                 self.send_revoked(id, session, lease.number);
             }
@@ -717,8 +727,8 @@ impl SchedulerState {
         }
     }
 
-    /// Continues another scheduler's lease, minus the pieces leased to other nodes. It gets a new number, so that
-    /// numbers increase whatever a node claims.
+    /// Continues another scheduler's lease, minus the pieces leased to other nodes. It gets a new
+    /// number, so that numbers increase whatever a node claims.
     fn adopt(&mut self, id: &TaskId, session: SessionId, claim: &LeaseClaim) {
         let Some(task) = self.tasks.get(id) else {
             return;
@@ -777,7 +787,8 @@ impl SchedulerState {
         let has_new_sources = task.repositories.len() > lease.sources;
         let sourcing = &mut task.sourcing;
         match reason {
-            // Each reader has its own client's credentials, so a refusal says nothing about the others.
+            // Each reader has its own client's credentials, so a refusal says nothing about the
+            // others.
             ReturnReason::Refused if id.is_private_task() => sourcing.rule_out(&lease.host, reason),
             // Upstream may have it in a repository that this reader had not heard of.
             ReturnReason::Refused if has_new_sources => sourcing.failed(&lease.host, 1, reason),
@@ -797,7 +808,8 @@ impl SchedulerState {
         self.maintain_task(id);
     }
 
-    /// The holder's own download failed. The grant may still be on its way, and reach the node's next download.
+    /// The holder's own download failed. The grant may still be on its way, and reach the node's
+    /// next download.
     pub(super) fn reader_failed(&mut self, id: &TaskId, session: SessionId) {
         if let Some(lease) = self.end_lease(id, session)
             && let Some(task) = self.tasks.get_mut(id)

@@ -1,4 +1,5 @@
-//! Compact ids: per-host and per-task state refers to hosts and tasks by four bytes instead of a name or digest.
+//! Compact ids: per-host and per-task state refers to hosts and tasks by four bytes instead of a
+//! name or digest.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hash, Hasher};

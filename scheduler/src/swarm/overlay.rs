@@ -1,15 +1,19 @@
-//! The overlay of one task: up to six rings that each pass through all its nodes, in different random orders.
+//! The overlay of one task: up to six rings that each pass through all its nodes, in different
+//! random orders.
 //!
-//! A node's parents are its two neighbours in every ring. So all nodes have equally many parents and children, links
-//! are mutual, and a node that joins or leaves concerns at most twelve others, however large the swarm is. Such a
-//! graph is connected and only a few hops deep (Law and Siu, INFOCOM 2003).
+//! A node's parents are its two neighbours in every ring. So all nodes have equally many parents
+//! and children, links are mutual, and a node that joins or leaves concerns at most twelve others,
+//! however large the swarm is. Such a graph is connected and only a few hops deep (Law and Siu,
+//! INFOCOM 2003).
 //!
-//! The nodes of a zone divide the work of bringing pieces into it, so each also needs a parent in every other zone. Where the
-//! rings give it none, it gets that zone's next node in the first ring. These links are not mutual.
+//! The nodes of a zone divide the work of bringing pieces into it, so each also needs a parent in
+//! every other zone. Where the rings give it none, it gets that zone's next node in the first ring.
+//! These links are not mutual.
 //!
-//! Five rings group the nodes by zone, and two of those by rack. Up to thirteen nodes are all neighbours. A blob of
-//! fewer than six pieces has one ring for each piece, but at least two, since every parent costs an availability
-//! stream. A node gets added parents for four zones at most, and reaches further zones through those.
+//! Five rings group the nodes by zone, and two of those by rack. Up to thirteen nodes are all
+//! neighbours. A blob of fewer than six pieces has one ring for each piece, but at least two, since
+//! every parent costs an availability stream. A node gets added parents for four zones at most, and
+//! reaches further zones through those.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -21,8 +25,9 @@ use super::{mix, mix_digest};
 
 /// The labels that say where a node is, from coarse to fine.
 const LABELS: [&str; 2] = ["zone", "rack"];
-/// By how many of the labels each ring groups nodes. The first mixes the zones, so that the links between them
-/// spread over all nodes. A node's two neighbours in it are the nearest that are in no other zone.
+/// By how many of the labels each ring groups nodes. The first mixes the zones, so that the links
+/// between them spread over all nodes. A node's two neighbours in it are the nearest that are in no
+/// other zone.
 const RINGS: [usize; 6] = [0, 1, 1, 1, 2, 2];
 
 /// In one ring, a piece would pass through all nodes one after the other.
@@ -89,8 +94,9 @@ pub(super) struct Overlay {
 }
 
 impl Overlay {
-    /// Small content gets a ring for each piece. Every parent costs its child an availability stream: with six rings,
-    /// twenty nodes need a quarter more time and CPU time for an image of small layers.
+    /// Small content gets a ring for each piece. Every parent costs its child an availability
+    /// stream: with six rings, twenty nodes need a quarter more time and CPU time for an image of
+    /// small layers.
     pub(super) fn new(task: &TaskId, pieces: u32) -> Self {
         let rings = (pieces as usize).clamp(MIN_RINGS, RINGS.len());
         Self {
@@ -101,8 +107,9 @@ impl Overlay {
 
     /// The node's entry in a ring: a byte for each label by which the ring groups, and random bits.
     ///
-    /// A mirror has the same position in all tasks, so the layers of an image use the same connections. A seed has
-    /// another in each, so that it does not send all layers through the same few mirrors.
+    /// A mirror has the same position in all tasks, so the layers of an image use the same
+    /// connections. A seed has another in each, so that it does not send all layers through the
+    /// same few mirrors.
     fn entry(&self, ring: usize, node: &OverlayNode) -> RingEntry {
         let salt = if node.is_seed { self.salt } else { 0 };
         let mut position = mix(mix(node.number.0.into(), ring as u64), salt) as u32;
@@ -145,8 +152,8 @@ impl Overlay {
         }
     }
 
-    /// The nearest nodes that `accept` takes, on both sides of `node` in each ring. In a small swarm, all that it
-    /// takes.
+    /// The nearest nodes that `accept` takes, on both sides of `node` in each ring. In a small
+    /// swarm, all that it takes.
     pub(super) fn neighbours(
         &self,
         node: &OverlayNode,
@@ -215,8 +222,9 @@ impl Overlay {
         around.filter(move |host| *host != me.host)
     }
 
-    /// Whether there are so few nodes that each is the neighbour of every other. With rings alone, eight nodes save a
-    /// twelfth of their CPU time for small layers, but take an eighth longer if the links are the limit.
+    /// Whether there are so few nodes that each is the neighbour of every other. With rings alone,
+    /// eight nodes save a twelfth of their CPU time for small layers, but take an eighth longer if
+    /// the links are the limit.
     pub(super) fn is_small(&self) -> bool {
         self.len() <= NEIGHBOURS + 1
     }

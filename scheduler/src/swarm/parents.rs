@@ -1,11 +1,13 @@
-//! Keeps each task's [`Overlay`](super::overlay::Overlay) current, and sends children their parents.
+//! Keeps each task's [`Overlay`](super::overlay::Overlay) current, and sends children their
+//! parents.
 //!
-//! The overlay contains the task's participants and some holders of the content. A participant that finishes stays in
-//! it as a holder. A child's parents are its neighbours; it skips those that are banned or have failed it.
+//! The overlay contains the task's participants and some holders of the content. A participant that
+//! finishes stays in it as a holder. A child's parents are its neighbours; it skips those that are
+//! banned or have failed it.
 //!
-//! A node that joins brings up to twelve holders along. A child that reports a failed parent gets the next node in that
-//! ring. If the parent was only slow, it keeps both. Apart from that, the scheduler scores no parent and reconsiders no
-//! link.
+//! A node that joins brings up to twelve holders along. A child that reports a failed parent gets
+//! the next node in that ring. If the parent was only slow, it keeps both. Apart from that, the
+//! scheduler scores no parent and reconsiders no link.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +24,8 @@ use super::overlay::{NEIGHBOURS, OverlayNode};
 use super::tasks::{Participant, ScheduledTask};
 use super::{SchedulerMetricEvent, SchedulerState, SessionId, mix};
 
-/// The minimum interval between two updates of a child. While many nodes join, its neighbours change many times.
+/// The minimum interval between two updates of a child. While many nodes join, its neighbours
+/// change many times.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 /// Children updated after each event, so that no event takes long.
 const UPDATES_PER_EVENT: usize = 16;
@@ -51,8 +54,8 @@ impl SchedulerState {
         self.link(id, session);
     }
 
-    /// Sends a new participant its parents at once. If it reads upstream, its children learn of it at once too, because
-    /// the first byte waits for that.
+    /// Sends a new participant its parents at once. If it reads upstream, its children learn of it
+    /// at once too, because the first byte waits for that.
     pub(super) fn participant_joined(&mut self, id: &TaskId, session: SessionId) {
         self.update(id, session);
         let (Some(task), Some(node)) = (self.tasks.get(id), self.hosts.get(session)) else {
@@ -74,16 +77,17 @@ impl SchedulerState {
         }
     }
 
-    /// Adds a node that has announced the content. All children are updated, because they may trust its signatures.
+    /// Adds a node that has announced the content. All children are updated, because they may trust
+    /// its signatures.
     pub(super) fn holder_appeared(&mut self, id: &TaskId, session: SessionId) {
         if self.link(id, session) {
             self.queue_all(id);
         }
     }
 
-    /// Adds as many holders to the overlay as a child with this many `parents` lacks, preferring those near it. Adding
-    /// all would cost a task of one participant time and memory in proportion to the cluster. Returns whether any was
-    /// added.
+    /// Adds as many holders to the overlay as a child with this many `parents` lacks, preferring
+    /// those near it. Adding all would cost a task of one participant time and memory in proportion
+    /// to the cluster. Returns whether any was added.
     fn link_holders(&mut self, id: &TaskId, child: SessionId, parents: usize) -> bool {
         let (Some(task), Some(me)) = (self.tasks.get(id), self.hosts.get(child)) else {
             return false;
@@ -94,7 +98,8 @@ impl SchedulerState {
         }
         let holders = self.inventory.holders(id);
         let random = mix(child.0, task.overlay.len() as u64);
-        // One seed is always linked, since the mirrors may have only hashes that the child does not trust.
+        // One seed is always linked, since the mirrors may have only hashes that the child does not
+        // trust.
         let seed = self
             .hosts
             .seeds(task.size)
@@ -133,7 +138,8 @@ impl SchedulerState {
             return false;
         }
         let zone_of = |host| self.hosts.zone_of(host);
-        // Before the insertion, because a small swarm may stop being small, which concerns all its nodes.
+        // Before the insertion, because a small swarm may stop being small, which concerns all its
+        // nodes.
         let mut neighbours = task
             .overlay
             .neighbours(&node.overlay_node, zone_of, |_| true);
@@ -250,8 +256,8 @@ impl SchedulerState {
         Some(())
     }
 
-    /// The child's usable neighbours. A slow one stays, because it may be the only node with some piece, and the next
-    /// in its ring is added.
+    /// The child's usable neighbours. A slow one stays, because it may be the only node with some
+    /// piece, and the next in its ring is added.
     fn parents_for(&self, id: &TaskId, child: SessionId) -> Option<Vec<HostNumber>> {
         let (task, node) = (self.tasks.get(id)?, self.hosts.get(child)?);
         let me = task.participants.get(&child)?;
@@ -318,8 +324,9 @@ const MAX_HOLDER_SIGNERS: usize = 16;
 type Signers<'a> = BTreeMap<&'a HostId, SigningKey>;
 
 impl SchedulerState {
-    /// Whether only mirrors hold the content, and no node has read it for this task. That makes no mirror trusted, since it rests
-    /// on their word. It only spares children the wait for a trusted signer.
+    /// Whether only mirrors hold the content, and no node has read it for this task. That makes no
+    /// mirror trusted, since it rests on their word. It only spares children the wait for a trusted
+    /// signer.
     fn is_left_to_mirrors(&self, id: &TaskId, task: &ScheduledTask) -> bool {
         let mut seeds = self.hosts.seeds(task.size);
         task.readers.is_empty()
@@ -327,8 +334,8 @@ impl SchedulerState {
             && !seeds.any(|seed| self.inventory.holds(seed.session(), id))
     }
 
-    /// The trusted signers: hosts that have read the content under a lease, and the [`trusted_hosts`]. Its members are the
-    /// child's parents, and some participants and holders.
+    /// The trusted signers: hosts that have read the content under a lease, and the
+    /// [`trusted_hosts`]. Its members are the child's parents, and some participants and holders.
     fn signers<'a>(
         &'a self,
         id: &TaskId,

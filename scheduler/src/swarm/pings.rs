@@ -1,4 +1,5 @@
-//! Lets a node find out whether other nodes can reach it: two others ping it, and their results are passed on.
+//! Lets a node find out whether other nodes can reach it: two others ping it, and their results are
+//! passed on.
 //!
 //! Only nodes that ask are pinged, and only results count.
 //!
@@ -14,7 +15,8 @@ use super::{SchedulerState, SessionId};
 
 /// With two, one node that can reach no other does not get its neighbour reported.
 const PINGERS: usize = 2;
-/// The interval between a node's rounds grows by this much with each node, so a cluster has fifty rounds a second at most.
+/// The interval between a node's rounds grows by this much with each node, so a cluster has fifty
+/// rounds a second at most.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(20);
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
 /// Rounds of a node that follow each other faster are ignored: they make other nodes work.
@@ -29,7 +31,8 @@ pub(super) struct PingRound {
 }
 
 impl SchedulerState {
-    /// Orders the nodes that follow `session` in a ring of all nodes to ping it. Each round number has other nodes.
+    /// Orders the nodes that follow `session` in a ring of all nodes to ping it. Each round number
+    /// has other nodes.
     pub(super) fn order_pings(&mut self, session: SessionId, round: u32) {
         let node = self.hosts.get(session);
         let Some(node) = node.filter(|node| self.now >= node.pings.next_allowed_at) else {

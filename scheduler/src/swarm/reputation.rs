@@ -1,5 +1,5 @@
-//! Children's reports of parent failures. One report ends the link to that child; a ban takes reports of wrong
-//! bytes from two nodes.
+//! Children's reports of parent failures. One report ends the link to that child; a ban takes
+//! reports of wrong bytes from two nodes.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;

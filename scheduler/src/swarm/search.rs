@@ -1,5 +1,5 @@
-//! Searches for holders of a key that has no known holder. The scheduler queries nodes whose inventory may be
-//! incomplete, so that its restart causes no upstream reads.
+//! Searches for holders of a key that has no known holder. The scheduler queries nodes whose
+//! inventory may be incomplete, so that its restart causes no upstream reads.
 //!
 //! ```text
 //! (no known holder) --> open --(all nodes listed, answered or left; or 1 s passed)--> no holder
@@ -169,9 +169,9 @@ impl SchedulerState {
         });
     }
 
-    /// Live holders of `key`, nearest first. Ties are ordered differently for each `session` and key, to spread the load over
-    /// all holders. The nodes that download it follow, if they are asked for. No seed fetches private content on demand, so
-    /// there they always do.
+    /// Live holders of `key`, nearest first. Ties are ordered differently for each `session` and
+    /// key, to spread the load over all holders. The nodes that download it follow, if they are
+    /// asked for. No seed fetches private content on demand, so there they always do.
     fn found(&self, key: &Digest, session: SessionId, wanted: WantedNodes) -> Vec<Host> {
         let Some(asker) = self.hosts.get(session).map(|node| node.overlay_node) else {
             return Vec::new();

@@ -1,5 +1,5 @@
-//! Tasks and their participants ([`participant`]), the number of copies of each piece ([`availability`]), and disputes
-//! about the content's size.
+//! Tasks and their participants ([`participant`]), the number of copies of each piece
+//! ([`availability`]), and disputes about the content's size.
 
 mod availability;
 mod participant;
@@ -414,8 +414,8 @@ impl ScheduledTask {
 }
 
 impl SchedulerState {
-    /// The first node to join sets the size. Nodes that claim another size are refused until they outnumber those that
-    /// back the current one; then the task starts over.
+    /// The first node to join sets the size. Nodes that claim another size are refused until they
+    /// outnumber those that back the current one; then the task starts over.
     fn agrees_on_size(&mut self, session: SessionId, join: &Join) -> bool {
         let Some(host) = self.hosts.get(session).map(|node| node.number) else {
             return false;

@@ -1,14 +1,16 @@
 //! Replaces a slow reader, on evidence.
 //!
-//! When a node complains that its client waits, and a reader will take long, one more node gets a lease for the reader's last
-//! pieces. If this *challenger* reads them several times as fast, it takes over the reader's lease. On a shared link both are
-//! equally slow, and the reader stays. A reader has one challenger at a time, so in an outage one more node retries for all.
+//! When a node complains that its client waits, and a reader will take long, one more node gets a
+//! lease for the reader's last pieces. If this *challenger* reads them several times as fast, it
+//! takes over the reader's lease. On a shared link both are equally slow, and the reader stays. A
+//! reader has one challenger at a time, so in an outage one more node retries for all.
 //!
-//! A single piece cannot be split, nor can content that upstream sends only whole. The challenger then reads a little of what
-//! the reader reads too. So does a window, which has no room for the last pieces.
+//! A single piece cannot be split, nor can content that upstream sends only whole. The challenger
+//! then reads a little of what the reader reads too. So does a window, which has no room for the
+//! last pieces.
 //!
-//! Each trial that reads bytes twice makes the next one rarer. Without ranges the winner must begin at the first byte,
-//! so a reader that has read much gets six more seconds to recover.
+//! Each trial that reads bytes twice makes the next one rarer. Without ranges the winner must begin
+//! at the first byte, so a reader that has read much gets six more seconds to recover.
 
 mod pace;
 
@@ -34,19 +36,22 @@ const ADVANTAGE: f64 = 3.0;
 const WORTH_A_TRIAL: Duration = Duration::from_secs(7);
 /// The same for a reader of a single piece, since the challenger would read it again.
 const WORTH_A_DUPLICATE: Duration = Duration::from_secs(30);
-/// A trial has the bytes that the reader gets in this time, so that the challenger's latency hardly counts.
+/// A trial has the bytes that the reader gets in this time, so that the challenger's latency hardly
+/// counts.
 const TRIAL_LENGTH: Duration = Duration::from_secs(8);
 const MAX_TRIAL_BYTES: u64 = 64 << 20;
 /// A window challenges only a reader that is so slow that this many pieces make a trial.
 const MAX_PIECES_IN_WINDOW: u32 = 2;
-/// After this time a challenger is judged by the bytes that it has. A slow one would hold up all other trials of the task.
+/// After this time a challenger is judged by the bytes that it has. A slow one would hold up all
+/// other trials of the task.
 const MAX_TRIAL_LENGTH: Duration = Duration::from_secs(30);
 /// Behind a full queue, a connection can stand still for this long after a lost packet.
 const STANDSTILL: Duration = Duration::from_secs(6);
-/// Without ranges, a trial has at most 1/N of the content. The bytes in flight of each cancelled response come on top.
+/// Without ranges, a trial has at most 1/N of the content. The bytes in flight of each cancelled
+/// response come on top.
 const DUPLICATED_SHARE: u64 = 16;
-/// The time between two trials of a reader that gets bytes, and of one that gets none. The first doubles with each trial that
-/// has read bytes twice.
+/// The time between two trials of a reader that gets bytes, and of one that gets none. The first
+/// doubles with each trial that has read bytes twice.
 const PAUSE: Duration = Duration::from_secs(30);
 const MAX_DOUBLINGS: u32 = 4;
 const PAUSE_IF_SILENT: Duration = Duration::from_secs(1);
@@ -90,7 +95,8 @@ struct TrialPlan {
     bytes: u64,
     /// Whether the pieces are taken from the reader's lease.
     is_split: bool,
-    /// The bytes of the content for each that the reader has yet to read. Without ranges, the challenger must read them all.
+    /// The bytes of the content for each that the reader has yet to read. Without ranges, the
+    /// challenger must read them all.
     whole_over_rest: f64,
     /// The bytes that the reader had before the trial. Without ranges, a winner reads them again.
     read_before: u64,
@@ -153,12 +159,14 @@ impl Trial {
         self.challenger_bytes >= self.plan.bytes
     }
 
-    /// Whether a new reader would read more again than the trial has. The reader then gets time to recover from a lost packet.
+    /// Whether a new reader would read more again than the trial has. The reader then gets time to
+    /// recover from a lost packet.
     fn is_change_costly(&self, task: &ScheduledTask) -> bool {
         task.ranged == Some(false) && self.plan.read_before > self.plan.bytes
     }
 
-    /// The bytes that the reader's are compared with. While a verdict is put off, they grow at the challenger's rate.
+    /// The bytes that the reader's are compared with. While a verdict is put off, they grow at the
+    /// challenger's rate.
     fn bytes_to_match(&self, now: Duration) -> f64 {
         let seconds_until = |end: Duration| end.saturating_sub(self.began_at).as_secs_f64();
         let due = self.byte_at + timeouts::TRIAL_VERDICT;
@@ -194,7 +202,8 @@ impl Trial {
             let wait = if self.is_change_costly(task) {
                 STANDSTILL
             } else {
-                // After a pause of the registry both get bytes at once, and the reader's report may come second.
+                // After a pause of the registry both get bytes at once, and the reader's report may
+                // come second.
                 timeouts::TRIAL_VERDICT
             };
             (now >= self.byte_at + wait).then_some(Verdict::Faster)
@@ -249,7 +258,8 @@ impl TrialPlan {
         })
     }
 
-    /// The same trial with the next pieces of a window. `None` if they are not the reader's, or too many would be read twice.
+    /// The same trial with the next pieces of a window. `None` if they are not the reader's, or too
+    /// many would be read twice.
     fn within(
         &self,
         task: &ScheduledTask,
@@ -327,7 +337,8 @@ impl SchedulerState {
         self.trials.running.insert(*id, trial);
     }
 
-    /// Mirrors and seeds take turns, since either kind may have no way to upstream. A mirror comes first: its client waits.
+    /// Mirrors and seeds take turns, since either kind may have no way to upstream. A mirror comes
+    /// first: its client waits.
     fn next_challenger(
         &self,
         id: &TaskId,
@@ -381,7 +392,8 @@ impl SchedulerState {
             return;
         };
         let trial = self.trials.running.get_mut(id);
-        // A reader that has requested the whole content has not found out that upstream ignores ranges.
+        // A reader that has requested the whole content has not found out that upstream ignores
+        // ranges.
         if let Some(trial) = trial.filter(|one| one.plan.is_split && task.ranged == Some(false)) {
             trial.plan.is_split = false;
             let piece = Geometry::of(task.size).piece_length();
@@ -409,7 +421,8 @@ impl SchedulerState {
             past.ended_at = now;
             let is_duplicate = !trial.plan.is_split && trial.challenger_bytes > 0;
             past.duplicates = past.duplicates.saturating_add(is_duplicate.into());
-            // Seeds often share their route, so one that only keeps up says nothing about the mirrors.
+            // Seeds often share their route, so one that only keeps up says nothing about the
+            // mirrors.
             past.failures += usize::from(verdict == Verdict::NoBetter || is_seed);
         }
         if verdict == Verdict::NoBetter {
@@ -425,11 +438,13 @@ impl SchedulerState {
         self.maintain_task(id);
     }
 
-    /// The challenger has won. The reader also loses its other leases at that registry that are as slow, if clients wait for them.
+    /// The challenger has won. The reader also loses its other leases at that registry that are as
+    /// slow, if clients wait for them.
     fn replace_reader(&mut self, id: &TaskId, trial: &Trial) {
         let now = self.now;
         self.trials.forget(trial.reader);
-        // The next piece may be slow for every node, and each change of the reader wastes a part of it.
+        // The next piece may be slow for every node, and each change of the reader wastes a part of
+        // it.
         if self.hosts.get(trial.challenger).is_some() {
             self.trials
                 .past

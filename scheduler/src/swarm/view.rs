@@ -1,5 +1,5 @@
-//! Read-only views of running tasks, for operators. To bound the time, a view counts only the first participants in
-//! detail.
+//! Read-only views of running tasks, for operators. To bound the time, a view counts only the first
+//! participants in detail.
 
 use std::collections::BTreeMap;
 

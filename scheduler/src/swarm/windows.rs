@@ -1,9 +1,9 @@
-//! Finds sources for pieces that *windows* have dropped. A window is a participant that stores no copy, and offers only its
-//! latest pieces.
+//! Finds sources for pieces that *windows* have dropped. A window is a participant that stores no
+//! copy, and offers only its latest pieces.
 //!
-//! On fast links a window moves many times its length between two reports. So the scheduler cannot tell which nodes keep up
-//! with each other. It leases the pieces ahead of all windows as usual, and acts on earlier ones only when a node reports
-//! that it is *stuck*:
+//! On fast links a window moves many times its length between two reports. So the scheduler cannot
+//! tell which nodes keep up with each other. It leases the pieces ahead of all windows as usual,
+//! and acts on earlier ones only when a node reports that it is *stuck*:
 //!
 //! | the node's next piece | the node gets |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | is leased to a window with a slow client | the rest of that lease |
 //! | is offered or leased beyond its neighbours | that *supplier* as a further parent |
 //!
-//! Such a lease grows as the windows ahead drop more. Nodes that fall behind together thus share one more copy, and a reader
-//! that catches up stops reading. No piece is leased twice at a time.
+//! Such a lease grows as the windows ahead drop more. Nodes that fall behind together thus share
+//! one more copy, and a reader that catches up stops reading. No piece is leased twice at a time.
 
 use std::collections::BTreeMap;
 
@@ -80,8 +80,8 @@ impl TaskWindows {
 }
 
 impl ScheduledTask {
-    /// The parents of `child` beside its neighbours. A window that reads upstream also follows the nodes that it supplies,
-    /// to learn which pieces they still need.
+    /// The parents of `child` beside its neighbours. A window that reads upstream also follows the
+    /// nodes that it supplies, to learn which pieces they still need.
     pub(super) fn further_parents(&self, child: SessionId) -> Vec<SessionId> {
         let suppliers = &self.windows.suppliers;
         let mut parents = Vec::from_iter(suppliers.get(&child).copied());
@@ -179,7 +179,8 @@ impl SchedulerState {
         Some(())
     }
 
-    /// Prefers a supplier that will not drop the piece. The choice is stable, and differs from node to node.
+    /// Prefers a supplier that will not drop the piece. The choice is stable, and differs from node
+    /// to node.
     fn link_supplier(&mut self, id: &TaskId, node: SessionId, piece: u32) -> Option<()> {
         let task = self.tasks.get(id).filter(|task| !task.overlay.is_small())?;
         if piece >= task.windows.first_kept_by_all && !self.has_holder(id) {

@@ -1,7 +1,8 @@
 //! The addresses of the roles that share the manager's process.
 //!
-//! Only a member knows the name or address at which it reaches that host, and each of its requests states it. The manager
-//! and the scheduler put it into their responses, so members of every version get it.
+//! Only a member knows the name or address at which it reaches that host, and each of its requests
+//! states it. The manager and the scheduler put it into their responses, so members of every
+//! version get it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -63,7 +64,8 @@ impl ColocatedRoles {
     }
 }
 
-/// A caller on another host reaches the manager at such an address through a tunnel, which carries no other port.
+/// A caller on another host reaches the manager at such an address through a tunnel, which carries
+/// no other port.
 fn is_loopback(host: &str) -> bool {
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
@@ -74,7 +76,8 @@ impl CallerAddresses {
     pub fn apply<'a>(&self, hosts: impl IntoIterator<Item = &'a mut Host>) {
         let roles = &self.roles.0;
         for host in hosts {
-            // A URL may have a name that members refuse in an address, such as one with an underscore.
+            // A URL may have a name that members refuse in an address, such as one with an
+            // underscore.
             if roles
                 .iter()
                 .any(|(role, id)| *role == host.role && *id == host.id)

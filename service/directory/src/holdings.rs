@@ -1,12 +1,12 @@
-//! Reports to the manager which images this host holds: all of them once, then the changes, in parts
-//! and spread over time.
+//! Reports to the manager which images this host holds: all of them once, then the changes, in
+//! parts and spread over time.
 //!
-//! [`HoldingsReporter`] decides what to report next, and [`ReportedHoldings`] links the mirror with the
-//! connection to the manager. The manager keeps the reports in memory only. Its responses to
+//! [`HoldingsReporter`] decides what to report next, and [`ReportedHoldings`] links the mirror with
+//! the connection to the manager. The manager keeps the reports in memory only. Its responses to
 //! keep-alives and reports show if it has lost them, and then everything is reported again.
 //!
-//! Keep-alives share the connection, and must not wait behind a report. So parts begin small, and [grow](outage) only
-//! on a link that has proved fast.
+//! Keep-alives share the connection, and must not wait behind a report. So parts begin small, and
+//! [grow](outage) only on a link that has proved fast.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -33,13 +33,14 @@ mod outage;
 #[cfg(test)]
 mod tests;
 
-/// Changes are reported after a random delay up to this: thousands of hosts may have pulled the same
-/// image at once.
+/// Changes are reported after a random delay up to this: thousands of hosts may have pulled the
+/// same image at once.
 const SPREAD: Duration = Duration::from_secs(2);
 /// The shortest and the longest pause between the parts of a report.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(20));
-/// After a restart, the manager gets reports from thousands of hosts at once. If they kept it busy, it would miss their
-/// keep-alives, drop the hosts, and get all reports again. So a host pauses this many times as long as it has waited for a reply.
+/// After a restart, the manager gets reports from thousands of hosts at once. If they kept it busy,
+/// it would miss their keep-alives, drop the hosts, and get all reports again. So a host pauses
+/// this many times as long as it has waited for a reply.
 const PAUSE_PER_WAIT: u32 = 4;
 /// Longest random delay after a failure and before a full report: a restarted manager gets one from
 /// every host.
@@ -62,8 +63,8 @@ pub struct HoldingsSnapshot {
 pub struct ReportedHoldings {
     now: Arc<watch::Sender<Option<Arc<HoldingsSnapshot>>>>,
     runtime: watch::Sender<RuntimeImages>,
-    /// From the last keep-alive that shows a loss: the last report that the manager received, and the
-    /// last that had been sent.
+    /// From the last keep-alive that shows a loss: the last report that the manager received, and
+    /// the last that had been sent.
     acknowledged: Arc<watch::Sender<(u64, u64)>>,
     sent: Arc<watch::Sender<u64>>,
 }
@@ -104,8 +105,8 @@ impl ReportedHoldings {
         *self.sent.borrow()
     }
 
-    /// Handles the response to a keep-alive that was sent when [`ReportedHoldings::sent`] was `sent`: the
-    /// manager has received reports up to `acknowledged`.
+    /// Handles the response to a keep-alive that was sent when [`ReportedHoldings::sent`] was
+    /// `sent`: the manager has received reports up to `acknowledged`.
     pub(super) fn acknowledge(&self, acknowledged: u64, sent: u64) {
         if acknowledged < sent {
             self.acknowledged.send_replace((acknowledged, sent));
@@ -127,7 +128,8 @@ impl ReportedHoldings {
                     .await
             {
                 tracing::debug!(code = ?status.code(), "reporting images to the manager failed");
-                // If the manager has got the report all the same, it refuses the next one's sequence number.
+                // If the manager has got the report all the same, it refuses the next one's
+                // sequence number.
                 reporter.outage.failed();
                 sleep(random_delay(FULL_REPORT_SPREAD)).await;
                 continue;
@@ -191,7 +193,8 @@ struct HoldingsReporter {
     sequence: u64,
     /// Whether the manager has received anything since the last [`Self::forget`].
     has_started: bool,
-    /// The last report was as long as one can be. The manager knows the end of a list by a shorter one.
+    /// The last report was as long as one can be. The manager knows the end of a list by a shorter
+    /// one.
     is_list_open: bool,
     reported: BTreeMap<ImageKey, Arc<HeldImage>>,
     left_off: u32,

@@ -1,4 +1,5 @@
-//! The manager as the source of the list of imported images. Keep-alives tell a node when that list has changed.
+//! The manager as the source of the list of imported images. Keep-alives tell a node when that list
+//! has changed.
 
 use std::sync::Arc;
 

@@ -1,22 +1,23 @@
 //! Where a process learns the schedulers and seeds of the cluster: from a fixed list, or from the
 //! manager.
 //!
-//! Pulls must go on while the manager is unreachable, and after it was restarted, restored from an old
-//! backup or set up again from nothing. Three rules ensure that, together with the manager's side
-//! (`darner_manager::membership`):
+//! Pulls must go on while the manager is unreachable, and after it was restarted, restored from an
+//! old backup or set up again from nothing. Three rules ensure that, together with the manager's
+//! side (`darner_manager::membership`):
 //!
-//! 1. *Versions never go backwards.* A configuration is ignored unless its version is above the current
-//!    one. The first one after a start may have the same version, because the file on disk lacks the logins.
-//!    So may the first after a change of address, which can put the host in another cluster. The manager counts `max(last + 1, unix time in ms)`, so a
-//!    manager that lost its counter still gets above its earlier versions. [`Directory`] sends its version
-//!    with each request, so a manager whose clock was set back knows where to go on, and a manager without
+//! 1. *Versions never go backwards.* A configuration is ignored unless its version is above the
+//!    current one. The first one after a start may have the same version, because the file on disk
+//!    lacks the logins. So may the first after a change of address, which can put the host in
+//!    another cluster. The manager counts `max(last + 1, unix time in ms)`, so a manager that lost
+//!    its counter still gets above its earlier versions. [`Directory`] sends its version with each
+//!    request, so a manager whose clock was set back knows where to go on, and a manager without
 //!    data waits until its members had time to register.
-//! 2. *Known schedulers are kept until others are named.* A configuration without schedulers is of no
-//!    use, and nodes may reach schedulers that the manager does not see.
-//! 3. *The last configuration is on disk*, with the manager's URL. A process starts with it and uses it
-//!    until the manager answers. With another URL it is ignored. It has no passwords of registries:
-//!    [`Directory::wait_until_complete`] waits a moment for them, and a process that starts while the manager is
-//!    unreachable uses the logins of its own settings.
+//! 2. *Known schedulers are kept until others are named.* A configuration without schedulers is of
+//!    no use, and nodes may reach schedulers that the manager does not see.
+//! 3. *The last configuration is on disk*, with the manager's URL. A process starts with it and
+//!    uses it until the manager answers. With another URL it is ignored. It has no passwords of
+//!    registries: [`Directory::wait_until_complete`] waits a moment for them, and a process that
+//!    starts while the manager is unreachable uses the logins of its own settings.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -101,8 +102,8 @@ pub enum DirectoryError {
     },
 }
 
-/// Clones share the connection to the manager; receivers of [`Directory::watch`] stay open while any of
-/// them exists.
+/// Clones share the connection to the manager; receivers of [`Directory::watch`] stay open while
+/// any of them exists.
 #[derive(Debug, Clone)]
 pub struct Directory {
     published: Arc<watch::Sender<Arc<ClusterView>>>,
@@ -113,9 +114,9 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// A fixed list of schedulers. Ids are derived from the addresses, so that all nodes with the same
-    /// list agree on the order, whatever the schedulers call themselves. The order and spelling (case,
-    /// trailing slash) of the URLs do not matter.
+    /// A fixed list of schedulers. Ids are derived from the addresses, so that all nodes with the
+    /// same list agree on the order, whatever the schedulers call themselves. The order and
+    /// spelling (case, trailing slash) of the URLs do not matter.
     pub fn fixed(scheduler_urls: &[String]) -> Self {
         let mut schedulers: Vec<_> = scheduler_urls.iter().map(|url| fixed_entry(url)).collect();
         schedulers.sort_by(|left, right| left.id.cmp(&right.id));
@@ -129,8 +130,8 @@ impl Directory {
     }
 
     /// Registers `host` with the manager at `url`, sends keep-alives and follows the configuration
-    /// until the process drains; then deregisters. Retries for ever. The last configuration is stored
-    /// in `<data_dir>/membership-<role>.json`; trusted CAs and revocations go to `identity`.
+    /// until the process drains; then deregisters. Retries for ever. The last configuration is
+    /// stored in `<data_dir>/membership-<role>.json`; trusted CAs and revocations go to `identity`.
     ///
     /// Returns at once with the stored configuration. Call it inside a tokio runtime.
     ///
@@ -192,9 +193,9 @@ impl Directory {
         self.published.subscribe()
     }
 
-    /// Waits for the first configuration from the manager if none is stored, or if the stored one lacks
-    /// logins for registries. Otherwise a node would begin without schedulers, and a seed would be
-    /// denied private images. Waits a second at most: a node works without the manager.
+    /// Waits for the first configuration from the manager if none is stored, or if the stored one
+    /// lacks logins for registries. Otherwise a node would begin without schedulers, and a seed
+    /// would be denied private images. Waits a second at most: a node works without the manager.
     pub async fn wait_until_complete(&self) {
         let Some(mut answer) = self.incomplete.clone() else {
             return;
@@ -247,8 +248,8 @@ impl Directory {
     }
 }
 
-/// The configuration that replaces `current` when `new` arrives, if any. If `current` is provisional,
-/// `new` may have the same version. The known schedulers are kept if `new` names none.
+/// The configuration that replaces `current` when `new` arrives, if any. If `current` is
+/// provisional, `new` may have the same version. The known schedulers are kept if `new` names none.
 fn successor(
     current: &Configuration,
     mut new: Configuration,
@@ -288,8 +289,8 @@ fn manager_endpoint(url: &str, scheme: &str) -> Result<tonic::transport::Endpoin
     tonic::transport::Endpoint::from_shared(url.to_owned()).map_err(|_| bad())
 }
 
-/// `darner_service_settings::config` refuses URLs that do not parse. Should one get here, it still has the same id on
-/// every node, and connecting to it fails.
+/// `darner_service_settings::config` refuses URLs that do not parse. Should one get here, it still
+/// has the same id on every node, and connecting to it fails.
 fn fixed_entry(url: &str) -> SchedulerEntry {
     let parsed = Url::parse(url).ok();
     let authority = parsed.as_ref().and_then(|url| {

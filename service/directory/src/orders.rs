@@ -10,8 +10,8 @@ use darner_proto_reports::shortcoming::{self, Shortcoming};
 use darner_service::health::ProcessHealth;
 use tokio::sync::watch;
 
-/// Holds the latest state, not a queue: all orders of the last response, and the last report on each.
-/// Clones share it.
+/// Holds the latest state, not a queue: all orders of the last response, and the last report on
+/// each. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Orders {
     orders: Arc<watch::Sender<Arc<Vec<Order>>>>,

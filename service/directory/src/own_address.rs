@@ -1,11 +1,12 @@
 //! The address that a process advertises for a listener on a wildcard address.
 //!
-//! A host may get its address after the process has started, and another one later. So the address is the local end of
-//! the latest connection to the manager. If there is none, or it runs over loopback, the process takes the local end of
-//! the connection on which it introduces itself, and otherwise the host's [`primary`] address.
+//! A host may get its address after the process has started, and another one later. So the address
+//! is the local end of the latest connection to the manager. If there is none, or it runs over
+//! loopback, the process takes the local end of the connection on which it introduces itself, and
+//! otherwise the host's [`primary`] address.
 //!
-//! The roles in the manager's own process have no such connection, and their host may be in several networks or behind
-//! NAT. [`ColocatedRoles`] gives each member the address that works for it.
+//! The roles in the manager's own process have no such connection, and their host may be in several
+//! networks or behind NAT. [`ColocatedRoles`] gives each member the address that works for it.
 
 mod routes;
 
@@ -53,7 +54,8 @@ impl AdvertisedHost {
         &self.configured
     }
 
-    /// The host with its present address. `connection` is the local end of the connection on which it is sent.
+    /// The host with its present address. `connection` is the local end of the connection on which
+    /// it is sent.
     pub fn current(&self, connection: Option<IpAddr>) -> Host {
         let mut host = Host::clone(&self.configured);
         if let Some(wildcard) = self.wildcard {
@@ -87,7 +89,8 @@ impl AdvertisedHost {
         connector.reporting_local_ip(self.towards_manager.clone())
     }
 
-    /// Drops an address that the host has lost, and keeps the primary one up to date while it is needed.
+    /// Drops an address that the host has lost, and keeps the primary one up to date while it is
+    /// needed.
     pub(crate) async fn follow_interfaces(&self) -> Infallible {
         let Some(wildcard) = self.wildcard else {
             match std::future::pending::<Infallible>().await {}
@@ -107,7 +110,8 @@ impl AdvertisedHost {
     }
 }
 
-/// Whether other hosts can reach a listener on `wildcard` at `ip`. The wildcard of IPv6 includes IPv4.
+/// Whether other hosts can reach a listener on `wildcard` at `ip`. The wildcard of IPv6 includes
+/// IPv4.
 fn serves(wildcard: SocketAddr, ip: IpAddr) -> bool {
     !ip.is_loopback() && (ip.is_ipv4() || wildcard.is_ipv6())
 }

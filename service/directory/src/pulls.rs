@@ -1,7 +1,7 @@
 //! Reports this node's pulls, traffic and disk to the manager.
 //!
-//! A report is repeated unchanged until the manager has accepted it, so that its totals count once. Meanwhile the mirror
-//! adds up what follows.
+//! A report is repeated unchanged until the manager has accepted it, so that its totals count once.
+//! Meanwhile the mirror adds up what follows.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -124,7 +124,8 @@ impl<'a> PullsReporter<'a> {
         has_running
     }
 
-    /// A stopping mirror finishes its pulls. Without their last records, the manager would never learn how they have ended.
+    /// A stopping mirror finishes its pulls. Without their last records, the manager would never
+    /// learn how they have ended.
     pub(super) async fn report_last_pulls(&mut self, shutdown: &ProcessShutdown) {
         let pulls = self.pulls;
         let Some(source) = pulls.source.get() else {

@@ -26,8 +26,8 @@ use super::stored_configuration::StoredConfiguration;
 use super::{ClusterView, membership, successor};
 use crate::own_address::AdvertisedHost;
 
-/// The first pause after a failure. With [`MAX_BACKOFF`] and a jitter of up to as much again, pauses are
-/// 100 ms to 5 s, which spreads the members of a restarted manager over seconds.
+/// The first pause after a failure. With [`MAX_BACKOFF`] and a jitter of up to as much again,
+/// pauses are 100 ms to 5 s, which spreads the members of a restarted manager over seconds.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Pauses double up to this, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(2500);
@@ -137,7 +137,8 @@ impl ManagerSession {
     }
 }
 
-/// Stays registered and follows the configuration, and begins both again when the host's address changes.
+/// Stays registered and follows the configuration, and begins both again when the host's address
+/// changes.
 async fn attend(
     client: &ManagerClient<Channel>,
     advertised: &AdvertisedHost,
@@ -147,7 +148,8 @@ async fn attend(
     loop {
         let host = advertised.current(None);
         tokio::select! {
-            // A request opens the connection that shows the address. Its response must not count if that has changed.
+            // A request opens the connection that shows the address. Its response must not count if
+            // that has changed.
             biased;
             () = advertised.until_moved(&host, None) => known.is_provisional = true,
             () = stay_registered(client.clone(), &host, links) => {}
@@ -192,8 +194,8 @@ fn clamped_interval(keep_alive_ms: u32) -> Duration {
     Duration::from_millis(keep_alive_ms.into()).clamp(MIN_KEEP_ALIVE, MAX_KEEP_ALIVE)
 }
 
-/// Sends keep-alives until one fails or the manager does not know the host any more. Returns whether
-/// any succeeded.
+/// Sends keep-alives until one fails or the manager does not know the host any more. Returns
+/// whether any succeeded.
 async fn keep_alive(
     client: &mut ManagerClient<Channel>,
     host: &Host,
@@ -339,8 +341,8 @@ impl KnownConfiguration {
         self.save(configuration).await;
     }
 
-    /// Called after publishing: a full or slow disk must not delay a new configuration, and only costs
-    /// a start without the manager.
+    /// Called after publishing: a full or slow disk must not delay a new configuration, and only
+    /// costs a start without the manager.
     async fn save(&self, configuration: Configuration) {
         let stored = self.stored.clone();
         let written = tokio::task::spawn_blocking(move || stored.write(&configuration)).await;

@@ -1,8 +1,8 @@
-//! The last configuration from the manager, on disk in `<data_dir>/membership-<role>.json`. Processes
-//! of different roles may share a data directory.
+//! The last configuration from the manager, on disk in `<data_dir>/membership-<role>.json`.
+//! Processes of different roles may share a data directory.
 //!
-//! The manager has the original, so a damaged file is logged and ignored. But a file of a later format
-//! belongs to a later version of this program: the start fails before it is overwritten.
+//! The manager has the original, so a damaged file is logged and ignored. But a file of a later
+//! format belongs to a later version of this program: the start fails before it is overwritten.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use super::DirectoryError;
 
-/// Raised only when older versions could misread the file, because they then refuse to start after a rollback.
+/// Raised only when older versions could misread the file, because they then refuse to start after
+/// a rollback.
 const FORMAT: u32 = 1;
 
 /// The file, and the URL of the manager that its configuration has to be from.
@@ -44,8 +45,8 @@ struct MembershipRecord {
     version: u64,
     schedulers: Vec<HostRecord>,
     seeds: Vec<HostRecord>,
-    /// By host, until when its certificates are revoked. The authorities are stored with the process's
-    /// own certificate.
+    /// By host, until when its certificates are revoked. The authorities are stored with the
+    /// process's own certificate.
     #[serde(default)]
     revoked: BTreeMap<String, u64>,
     /// The same fields as on the wire, without passwords.

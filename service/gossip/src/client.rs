@@ -1,8 +1,8 @@
-//! Sends packets to other members: one request over HTTP/1.1 to the pieces listener of a member, whose
-//! response carries packets for this one. [`super::members`] checks what they say.
+//! Sends packets to other members: one request over HTTP/1.1 to the pieces listener of a member,
+//! whose response carries packets for this one. [`super::members`] checks what they say.
 //!
-//! A busy member must not get more work for being slow. So it is sent one packet at a time, and a late response keeps its
-//! connection: a new one would cost both sides a TLS handshake.
+//! A busy member must not get more work for being slow. So it is sent one packet at a time, and a
+//! late response keeps its connection: a new one would cost both sides a TLS handshake.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -30,7 +30,8 @@ use tokio::time::timeout;
 
 use super::metrics::GossipMetrics;
 
-/// For one packet and its response, with a new connection. Also the longest wait behind earlier packets.
+/// For one packet and its response, with a new connection. Also the longest wait behind earlier
+/// packets.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time for a response, if the member's host still accepts TCP connections.
 const LATE_RESPONSE: Duration = Duration::from_secs(5);

@@ -1,5 +1,5 @@
-//! Finds other members: looks up the configured addresses, such as the name of a headless service, and
-//! the endpoints of a Kubernetes service, and asks members there for all that they know.
+//! Finds other members: looks up the configured addresses, such as the name of a headless service,
+//! and the endpoints of a Kubernetes service, and asks members there for all that they know.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,9 +1,10 @@
 //! Cluster membership without a manager: the nodes tell each other which members are alive, and so
 //! agree on the keepers, which act as schedulers.
 //!
-//! [`members`] is the protocol, SWIM, without any I/O. [`client`] sends its packets over mutual TLS to
-//! the pieces listeners of other members, and [`join`] finds the first members. This file drives them.
-//! The owner of the pieces listener passes the packets that it receives to [`GossipHandle::receive`].
+//! [`members`] is the protocol, SWIM, without any I/O. [`client`] sends its packets over mutual TLS
+//! to the pieces listeners of other members, and [`join`] finds the first members. This file drives
+//! them. The owner of the pieces listener passes the packets that it receives to
+//! [`GossipHandle::receive`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -229,8 +230,8 @@ impl GossipDriver {
                 };
                 match from {
                     Some(from) => self.apply(event, Some((&from, &mut packets))),
-                    // The sender is not authenticated: replies go out as ordinary packets, not in this
-                    // response.
+                    // The sender is not authenticated: replies go out as ordinary packets, not in
+                    // this response.
                     None => self.apply(event, None),
                 }
                 // The request may have timed out.

@@ -1,34 +1,34 @@
-//! The members that one process believes to be alive, and the keepers among them. Pure: events go in,
-//! packets to send come out.
+//! The members that one process believes to be alive, and the keepers among them. Pure: events go
+//! in, packets to send come out.
 //!
 //! The protocol is SWIM, implemented by the library `foca`. Every second each member pings another,
-//! first directly, then through three more. A member that answers neither becomes *suspect*, and *down*
-//! unless it refutes that in time. Between pings each member sends a heartbeat to the
-//! next one on the ring; if no connection can be made for it, that one becomes suspect
-//! at once. Updates are piggybacked on these packets, and sent in packets of their own while there are
-//! any.
+//! first directly, then through three more. A member that answers neither becomes *suspect*, and
+//! *down* unless it refutes that in time. Between pings each member sends a heartbeat to the next
+//! one on the ring; if no connection can be made for it, that one becomes suspect at once. Updates
+//! are piggybacked on these packets, and sent in packets of their own while there are any.
 //!
 //! ```text
 //! alive --(no answer, or reported)--> suspect --(refuted)--> alive
 //!                                        +-----(timeout)--> down --(new generation)--> alive
 //! ```
 //! A member is trusted only about itself: its packets are authenticated. If it reports that another
-//! member is *down*, that one becomes suspect here, so that it can always refute it; only its own leave
-//! message counts at once. A member that hears a false generation of itself starts a newer one. Above
-//! [`MAX_MEMBERS`], unknown members are ignored.
+//! member is *down*, that one becomes suspect here, so that it can always refute it; only its own
+//! leave message counts at once. A member that hears a false generation of itself starts a newer
+//! one. Above [`MAX_MEMBERS`], unknown members are ignored.
 //!
 //! Updates travel along a ring in rendezvous order: every second packet goes to the next member, so
-//! that they reach all, and the others to the members 2, 4, 8 and so on places further, so that they
-//! are fast. The connections for this stay open, however many members there are. Only pings go to any
-//! member.
+//! that they reach all, and the others to the members 2, 4, 8 and so on places further, so that
+//! they are fast. The connections for this stay open, however many members there are. Only pings go
+//! to any member.
 //!
-//! The *keepers* are the first [`KEEPERS`] members in rendezvous order; they act as schedulers. Every
-//! member connects to all keepers, so the cost per member does not grow with the cluster. All members
-//! choose the same keepers, because the order is the same everywhere.
+//! The *keepers* are the first [`KEEPERS`] members in rendezvous order; they act as schedulers.
+//! Every member connects to all keepers, so the cost per member does not grow with the cluster. All
+//! members choose the same keepers, because the order is the same everywhere.
 //!
-//! Up to 100 members, a suspect has 1.5 s to refute, and ten seconds more if its machine still accepts connections.
-//! Above 100, it has 6 s, and members ping every five seconds. So does a member that sees signs of overload.
-//! A member that lies about others can force them to rejoin again and again.
+//! Up to 100 members, a suspect has 1.5 s to refute, and ten seconds more if its machine still
+//! accepts connections. Above 100, it has 6 s, and members ping every five seconds. So does a
+//! member that sees signs of overload. A member that lies about others can force them to rejoin
+//! again and again.
 
 mod effects;
 mod packet;
@@ -71,8 +71,8 @@ const OVERLOADED: Duration = Duration::from_secs(5);
 /// Extra time for a suspect whose host accepts connections; it begins again whenever the suspect
 /// responds.
 const EXTRA_TIME: Duration = Duration::from_secs(10);
-/// A member that refuted a suspicion is not suspected again so soon for failed connections: others may
-/// well reach it.
+/// A member that refuted a suspicion is not suspected again so soon for failed connections: others
+/// may well reach it.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(10);
 
 /// The last thing that a suspect or its host did.
@@ -116,8 +116,8 @@ pub enum GossipEvent {
     Answered(Arc<Member>),
     /// A timer is due ([`SwimMembers::next_due`]).
     Tick {
-        /// Milliseconds since 1970 by the system clock, which may be set. The monotonic clock stands
-        /// still while the machine is suspended.
+        /// Milliseconds since 1970 by the system clock, which may be set. The monotonic clock
+        /// stands still while the machine is suspended.
         unix_ms: u64,
     },
     /// This process has another address.
@@ -169,8 +169,8 @@ pub struct SwimMembers {
 }
 
 impl SwimMembers {
-    /// The membership of `me` at its start. `epoch` is the system time at time zero, in milliseconds
-    /// since 1970; `seed` makes processes choose differently.
+    /// The membership of `me` at its start. `epoch` is the system time at time zero, in
+    /// milliseconds since 1970; `seed` makes processes choose differently.
     pub fn new(now: Duration, me: Member, epoch: u64, seed: u64) -> Self {
         let me = GossipNode::new(me);
         let live = Arc::new(AtomicU32::new(1));
@@ -329,8 +329,9 @@ impl SwimMembers {
         out
     }
 
-    /// In a large cluster, every ping takes a new connection. In a small one, a late ping makes all members contact the
-    /// suspect. On busy CPUs that work would make further pings late, and never end.
+    /// In a large cluster, every ping takes a new connection. In a small one, a late ping makes all
+    /// members contact the suspect. On busy CPUs that work would make further pings late, and never
+    /// end.
     fn pings_slowly(&self, now: Duration) -> bool {
         self.count() > SMALL_CLUSTER || now < self.overloaded_until
     }
@@ -416,8 +417,8 @@ impl SwimMembers {
         if !self.is_live(&header.src) {
             return;
         }
-        // A member list (feed) brings nothing to pass on except suspicions, which would otherwise not
-        // travel further along the ring.
+        // A member list (feed) brings nothing to pass on except suspicions, which would otherwise
+        // not travel further along the ring.
         let is_feed = header.message == Message::Feed;
         for update in updates {
             let pass_on = !is_feed || update.state() == State::Suspect;
@@ -476,8 +477,8 @@ impl SwimMembers {
             (State::Down, Some((State::Alive, incarnation))) => {
                 foca::Member::new(node.clone(), incarnation, State::Suspect)
             }
-            // A member that was never known here need not be reported as down, and a suspect keeps its
-            // time.
+            // A member that was never known here need not be reported as down, and a suspect keeps
+            // its time.
             (State::Down, _) => return,
             (State::Alive | State::Suspect, None) if node.member.details.is_none() => return,
             (State::Alive | State::Suspect, _) if !self.has_room_for(node) => return,
@@ -582,10 +583,10 @@ impl SwimMembers {
 
     // Which members become suspect, and what decides when their time to refute it is over.
     //
-    // A member may be slow because its machine is overloaded, and so may the one that suspects it. So in a
-    // small cluster time alone does not decide: every member that hears of a suspect connects to it. If
-    // the connection is refused or times out, the suspect is down; otherwise it gets much more time. The
-    // kernel accepts connections however busy the process is.
+    // A member may be slow because its machine is overloaded, and so may the one that suspects it.
+    // So in a small cluster time alone does not decide: every member that hears of a suspect
+    // connects to it. If the connection is refused or times out, the suspect is down; otherwise it
+    // gets much more time. The kernel accepts connections however busy the process is.
 
     /// A failed connection shows at once what a ping would show later.
     fn unreachable(&mut self, now: Duration, member: &Arc<Member>, effects: &mut Effects) {
@@ -667,8 +668,8 @@ impl SwimMembers {
         }
     }
 
-    /// Decides about a timer that is due: returns it, drops it if it is obsolete, or gives the suspect
-    /// more time.
+    /// Decides about a timer that is due: returns it, drops it if it is obsolete, or gives the
+    /// suspect more time.
     fn check_verdict(
         &mut self,
         now: Duration,
@@ -713,8 +714,8 @@ impl SwimMembers {
         None
     }
 
-    /// Marks a suspect as down. This is not passed on: each member that heard of the suspicion decides
-    /// for itself.
+    /// Marks a suspect as down. This is not passed on: each member that heard of the suspicion
+    /// decides for itself.
     fn declare_down(&mut self, node: GossipNode, incarnation: u16, effects: &mut Effects) {
         if self.state_of(&node) == Some((State::Suspect, incarnation)) {
             self.suspicions.remove(&node.rank);
@@ -726,16 +727,16 @@ impl SwimMembers {
     // A new generation of this process, after others considered it down or its clock was ahead.
 
     /// Whether a generation is known that lies in the future: the clock was ahead when this process
-    /// heard of it, and has been set right. Other members refuse that generation, and none that starts
-    /// now would replace it here.
+    /// heard of it, and has been set right. Other members refuse that generation, and none that
+    /// starts now would replace it here.
     fn knows_future_generation(&self, now: Duration) -> bool {
         let others = self.foca.iter_membership_state().map(|one| one.id());
         let mut all = others.chain([self.foca.identity()]);
         all.any(|one| !self.is_plausible_generation(now, one.member.generation))
     }
 
-    /// Starts a new generation after others considered this process down, mostly because it was cut off
-    /// from them. What it believed about them in that time is dropped.
+    /// Starts a new generation after others considered this process down, mostly because it was cut
+    /// off from them. What it believed about them in that time is dropped.
     fn rejoin(&mut self, now: Duration, effects: &mut Effects) {
         let me = self.foca.identity();
         let before = Some(me.member.generation);
@@ -765,8 +766,8 @@ impl SwimMembers {
         effects.changed = lives.map(MemberChange::Up).collect();
     }
 
-    // Periodic packets: heartbeats to the next member on the ring, which detect its failure, and requests for the member
-    // list of another.
+    // Periodic packets: heartbeats to the next member on the ring, which detect its failure, and
+    // requests for the member list of another.
 
     fn heartbeat(&mut self, now: Duration, effects: &mut Effects) {
         let every = if self.count() > SMALL_CLUSTER {
@@ -837,8 +838,8 @@ impl SwimMembers {
         Some(packet.freeze())
     }
 
-    // The live members in rendezvous order: the first are the keepers, and updates travel along the ring
-    // of all.
+    // The live members in rendezvous order: the first are the keepers, and updates travel along the
+    // ring of all.
 
     fn choose_keepers(&mut self, out: &mut Vec<GossipAction>) {
         let me = self.me.rank;

@@ -1,7 +1,7 @@
 //! The listener for health checks and metrics: `/healthz`, `/readyz` and `/metrics`.
 //!
-//! It reveals nothing about content or clients and accepts no commands. Still it is bound to loopback
-//! by default.
+//! It reveals nothing about content or clients and accepts no commands. Still it is bound to
+//! loopback by default.
 
 use std::convert::Infallible;
 use std::io;
@@ -33,7 +33,8 @@ use crate::listener::{Listener, ListenerConnection};
 const MAX_CONNECTIONS: usize = 256;
 /// Each connection serves one request, which takes milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Prometheus sends this header. Other clients may read the metrics only once, so they get no 0 for a new series.
+/// Prometheus sends this header. Other clients may read the metrics only once, so they get no 0 for
+/// a new series.
 const SCRAPER_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
 
 /// The listener for health checks and metrics.
@@ -124,8 +125,8 @@ async fn answer(connection: ListenerConnection, router: Router) {
     }
 }
 
-/// 200 if every part of the process is ready, else 503. The body always lists the parts that are not
-/// ready or degraded.
+/// 200 if every part of the process is ready, else 503. The body always lists the parts that are
+/// not ready or degraded.
 async fn ready(State(pages): State<AdminPagesState>) -> Response {
     let waiting_for = pages.health.waiting_for();
     let (status, ready) = if waiting_for.is_empty() {

@@ -1,4 +1,5 @@
-//! Authorises requests by the role and node id in the caller's certificate, whatever the message says.
+//! Authorises requests by the role and node id in the caller's certificate, whatever the message
+//! says.
 
 use darner_proto::id::{Host, HostId, Role};
 use tonic::{Request, Status};
@@ -7,7 +8,8 @@ use super::peer::{Peer, PeerRole};
 use super::stream::PeerCaller;
 
 impl PeerCaller {
-    /// The scheme by which a client without a certificate has sent the request with these extensions.
+    /// The scheme by which a client without a certificate has sent the request with these
+    /// extensions.
     pub fn scheme_of(extensions: &http::Extensions) -> &'static str {
         match extensions.get() {
             Some(Self::Anonymous) => "https",
@@ -21,7 +23,8 @@ impl PeerCaller {
         caller.cloned().unwrap_or(Self::Anonymous)
     }
 
-    /// Requires one of `roles`. Returns the peer, or `None` in plain text, where callers are not authenticated.
+    /// Requires one of `roles`. Returns the peer, or `None` in plain text, where callers are not
+    /// authenticated.
     ///
     /// # Errors
     /// The caller has no certificate, or one of another role.

@@ -1,5 +1,5 @@
-//! Certificates without a manager: every member derives the same certificate authority from a key that
-//! all have in a file, and issues its own certificate.
+//! Certificates without a manager: every member derives the same certificate authority from a key
+//! that all have in a file, and issues its own certificate.
 //!
 //! A host with the key can join under any name; a host without it is refused on every port. Members
 //! cannot be revoked: the key has to be replaced on all hosts at once.
@@ -31,8 +31,8 @@ use super::peer::{PeerRole, uri};
 const LIFETIME: u64 = 7 * 24 * 3600;
 /// Certificates are valid from this long ago, for hosts whose clocks are behind.
 const SKEW: u64 = 300;
-/// Validity of the authority: a fixed century from 2020 on, because all members have to make the same
-/// certificate.
+/// Validity of the authority: a fixed century from 2020 on, because all members have to make the
+/// same certificate.
 const AUTHORITY_BEGINS: u64 = 1_577_836_800;
 const AUTHORITY_ENDS: u64 = 1_577_836_800 + 100 * 365 * 24 * 3600;
 /// The PKCS #8 header of an Ed25519 private key (RFC 8410), followed by its 32 bytes.
@@ -73,7 +73,8 @@ impl ClusterKey {
         })
     }
 
-    /// A new key, its certificate and that of the authority. They are valid for as long as the authority is.
+    /// A new key, its certificate and that of the authority. They are valid for as long as the
+    /// authority is.
     pub(super) fn lasting_certificate(
         &self,
     ) -> Result<
@@ -223,7 +224,8 @@ mod tests {
             .unwrap()
     }
 
-    /// Connects the two. Returns how the server identified the client, and whether the client accepted the server.
+    /// Connects the two. Returns how the server identified the client, and whether the client
+    /// accepted the server.
     async fn handshake(
         server: &ProcessIdentity,
         client: &ProcessIdentity,
@@ -251,8 +253,8 @@ mod tests {
         (accepted, connected.is_ok())
     }
 
-    /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with the same `forwarder`
-    /// resume the session of the first.
+    /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with
+    /// the same `forwarder` resume the session of the first.
     async fn handshake_bytes(
         server: &ProcessIdentity,
         client: &ProcessIdentity,

@@ -1,6 +1,6 @@
-//! The open TLS connections of a process. Each is closed when the certificate of its peer expires or is
-//! revoked, and connections to the manager also when this process has renewed a certificate that the
-//! manager refused.
+//! The open TLS connections of a process. Each is closed when the certificate of its peer expires
+//! or is revoked, and connections to the manager also when this process has renewed a certificate
+//! that the manager refused.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -62,8 +62,9 @@ impl OpenConnections {
     }
 }
 
-/// Whether the certificate of `peer` is neither expired nor revoked at `now`. A revocation names a host
-/// and does not apply to a manager there: managers revoke, and issue their own next certificate.
+/// Whether the certificate of `peer` is neither expired nor revoked at `now`. A revocation names a
+/// host and does not apply to a manager there: managers revoke, and issue their own next
+/// certificate.
 pub(super) fn is_trusted(peer: &Peer, trust: &Trust, now: u64) -> bool {
     let is_revoked = peer.role != PeerRole::Manager && trust.is_revoked(&peer.id, peer.not_before);
     now <= peer.not_after && !is_revoked

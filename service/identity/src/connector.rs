@@ -1,5 +1,5 @@
-//! The connector of HTTP clients to other processes. It accepts only peers of the given roles; which
-//! peer answered is in the extensions of the response ([`super::PeerCaller`]).
+//! The connector of HTTP clients to other processes. It accepts only peers of the given roles;
+//! which peer answered is in the extensions of the response ([`super::PeerCaller`]).
 
 use std::future::Future;
 use std::io;
@@ -112,7 +112,8 @@ impl Connector {
         }
     }
 
-    /// A connector that fails with [`ConnectError::NoHttp2`] unless the peer chooses HTTP/2; `None` in plain text.
+    /// A connector that fails with [`ConnectError::NoHttp2`] unless the peer chooses HTTP/2; `None`
+    /// in plain text.
     pub fn multiplexed(&self) -> Option<Self> {
         self.identity.is_secure().then(|| Self {
             protocol: Protocol::AnyHttp,

@@ -1,5 +1,5 @@
-//! Certificates that another program provides and renews, such as cert-manager or a SPIFFE agent: three
-//! files, which are read again when they change.
+//! Certificates that another program provides and renews, such as cert-manager or a SPIFFE agent:
+//! three files, which are read again when they change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use darner_service_settings::IdentityFiles;
 use super::material::{self, KeyMaterial, MaterialError};
 use super::{IdentityError, PeerRole, ProcessIdentity, check_owner, tls};
 
-/// How often the files are read. They are replaced hours or days before the old certificate expires.
+/// How often the files are read. They are replaced hours or days before the old certificate
+/// expires.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) const REMEDY: &str = "renew the files of [identity] certificate, key and ca";
@@ -41,7 +42,8 @@ pub(super) fn open(
     Ok(())
 }
 
-/// Gives `identity` the certificate of the files, and returns their text to compare later ones with.
+/// Gives `identity` the certificate of the files, and returns their text to compare later ones
+/// with.
 pub(super) fn load(
     files: &IdentityFiles,
     (role, id): (PeerRole, &HostId),

@@ -20,14 +20,15 @@ use super::material::{KeyMaterial, MaterialError};
 use super::peer::{self, Peer};
 use super::{IdentityError, IdentityMetrics, ProcessIdentity, renewal, tls};
 
-/// The manager may still refuse connections made with the previous certificate for this long after a
-/// renewal; that is no reason to renew again.
+/// The manager may still refuse connections made with the previous certificate for this long after
+/// a renewal; that is no reason to renew again.
 const OLD_CONNECTIONS: Duration = Duration::from_secs(60);
 
 /// A new certificate, with the authorities to trust.
 #[derive(Debug, Clone)]
 pub struct IssuedChain {
-    /// The certificate, followed by cross-signed authorities for hosts that trust an older one; DER.
+    /// The certificate, followed by cross-signed authorities for hosts that trust an older one;
+    /// DER.
     pub chain: Vec<Bytes>,
     /// Every trusted authority, DER.
     pub authorities: Vec<Bytes>,
@@ -42,11 +43,11 @@ pub struct IssueError {
 pub type IssueFuture<'a> =
     Pin<Box<dyn Future<Output = Result<IssuedChain, IssueError>> + Send + 'a>>;
 
-/// An issuer of certificates: the manager over the network, the manager in this process, or the cluster
-/// key.
+/// An issuer of certificates: the manager over the network, the manager in this process, or the
+/// cluster key.
 pub trait Issuer: fmt::Debug + Send + Sync + 'static {
-    /// Issues a certificate for the key in `request` (PKCS #10, DER). The issuer decides which node and
-    /// role it names.
+    /// Issues a certificate for the key in `request` (PKCS #10, DER). The issuer decides which node
+    /// and role it names.
     fn issue(&self, request: Vec<u8>) -> IssueFuture<'_>;
 }
 

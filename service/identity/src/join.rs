@@ -1,15 +1,15 @@
-//! Joins a cluster: requests a first certificate from the manager with a join token, and renews it with
-//! the previous one.
+//! Joins a cluster: requests a first certificate from the manager with a join token, and renews it
+//! with the previous one.
 //!
-//! A joining process knows only its token. First it asks the server at the manager's address for the
-//! authorities; an HMAC with the hash of the token proves that the reply comes from the manager. Then
-//! it sends the whole token, over TLS, to a manager with a certificate of these authorities. With
-//! `[identity] ca` the first step is skipped. A pod shows its service account token instead, and takes the authorities from
-//! Kubernetes.
+//! A joining process knows only its token. First it asks the server at the manager's address for
+//! the authorities; an HMAC with the hash of the token proves that the reply comes from the
+//! manager. Then it sends the whole token, over TLS, to a manager with a certificate of these
+//! authorities. With `[identity] ca` the first step is skipped. A pod shows its service account
+//! token instead, and takes the authorities from Kubernetes.
 //!
-//! A process whose certificate is refused, because it was revoked or the manager has new authorities,
-//! joins again with the token file. So does one whose stored certificate is damaged or outside its validity; the
-//! files are replaced only once the manager has issued another.
+//! A process whose certificate is refused, because it was revoked or the manager has new
+//! authorities, joins again with the token file. So does one whose stored certificate is damaged or
+//! outside its validity; the files are replaced only once the manager has issued another.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -133,7 +133,8 @@ impl ManagerSource {
         }
     }
 
-    /// Gives `identity` the stored certificate if that is usable, or else joins once. It is renewed from then on.
+    /// Gives `identity` the stored certificate if that is usable, or else joins once. It is renewed
+    /// from then on.
     pub(super) fn attempt<'a>(
         &'a self,
         identity: &'a ProcessIdentity,
@@ -367,7 +368,8 @@ impl ClusterJoin {
 type Connecting = Pin<Box<dyn Future<Output = std::io::Result<JoinConnectionIo>> + Send>>;
 type JoinConnectionIo = TokioIo<tokio_rustls::client::TlsStream<tcp::TcpConnection>>;
 
-/// Connects to the manager. Once the authorities are known, its certificate must be that of a manager.
+/// Connects to the manager. Once the authorities are known, its certificate must be that of a
+/// manager.
 fn connect(uri: Uri, config: Arc<ClientConfig>, is_known: bool) -> Connecting {
     Box::pin(async move {
         let authority = uri.authority();
@@ -410,8 +412,8 @@ fn parse(issued: wire::Issued) -> Result<IssuedChain, String> {
     })
 }
 
-/// Whether the manager answered and it and this process do not trust each other's certificates: this
-/// one's was revoked, or the manager has other authorities.
+/// Whether the manager answered and it and this process do not trust each other's certificates:
+/// this one's was revoked, or the manager has other authorities.
 pub fn is_refusal(status: &Status) -> bool {
     let source = std::error::Error::source(status);
     let mut sources = std::iter::successors(source, |error| error.source());
@@ -422,8 +424,8 @@ pub fn is_refusal(status: &Status) -> bool {
         })
 }
 
-/// Renews at the manager with the current certificate. If that is refused or has expired, as after a
-/// long suspend of the machine, it joins again with a token.
+/// Renews at the manager with the current certificate. If that is refused or has expired, as after
+/// a long suspend of the machine, it joins again with a token.
 #[derive(Debug)]
 struct ManagerIssuer {
     channel: Channel,

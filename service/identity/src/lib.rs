@@ -1,14 +1,15 @@
-//! Mutual TLS between the processes of a cluster: TLS 1.3 only, a certificate on both sides, and a role
-//! and node id that are read from the certificate.
+//! Mutual TLS between the processes of a cluster: TLS 1.3 only, a certificate on both sides, and a
+//! role and node id that are read from the certificate.
 //!
-//! A [`ProcessIdentity`] belongs to one role of a process. Its certificate has one [`source`]: the manager ([`join`],
-//! then [`issued`] renews it), files that another program renews ([`files`]), or this process
-//! itself, which signs with a key that all members share ([`cluster_key`]). It is replaced while connections
-//! stay open. The manager says which authorities are trusted and which hosts are revoked
-//! ([`ProcessIdentity::update_trust`]); with certificate files, the `ca` file names the authorities.
-//! Connections of a revoked peer are closed at once.
+//! A [`ProcessIdentity`] belongs to one role of a process. Its certificate has one [`source`]: the
+//! manager ([`join`], then [`issued`] renews it), files that another program renews ([`files`]), or
+//! this process itself, which signs with a key that all members share ([`cluster_key`]). It is
+//! replaced while connections stay open. The manager says which authorities are trusted and which
+//! hosts are revoked ([`ProcessIdentity::update_trust`]); with certificate files, the `ca` file
+//! names the authorities. Connections of a revoked peer are closed at once.
 //!
-//! Only `[identity] insecure` turns TLS off. An identity without a certificate opens and accepts no connection.
+//! Only `[identity] insecure` turns TLS off. An identity without a certificate opens and accepts no
+//! connection.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -82,7 +83,8 @@ pub struct ProcessIdentity {
 struct TlsIdentity {
     provider: Arc<CryptoProvider>,
     current: RwLock<IdentityState>,
-    /// Why the last attempt to replace a missing, invalid or refused certificate has failed, and what to do.
+    /// Why the last attempt to replace a missing, invalid or refused certificate has failed, and
+    /// what to do.
     problem: Mutex<Option<String>>,
     /// The authorities come from a file; those that the manager names are ignored.
     authorities_from_file: bool,
@@ -182,8 +184,8 @@ impl ProcessIdentity {
         source.wait(metrics, shutdown).await
     }
 
-    /// Checks that [`ProcessIdentity::open`] would find what it needs on this machine, without contacting the
-    /// manager or changing anything.
+    /// Checks that [`ProcessIdentity::open`] would find what it needs on this machine, without
+    /// contacting the manager or changing anything.
     ///
     /// # Errors
     /// The error that [`ProcessIdentity::open`] would fail with.
@@ -254,8 +256,8 @@ impl ProcessIdentity {
         if self.is_secure() { "https" } else { "http" }
     }
 
-    /// Applies the authorities and revocations that the manager sends, and closes connections that they
-    /// no longer allow.
+    /// Applies the authorities and revocations that the manager sends, and closes connections that
+    /// they no longer allow.
     pub fn update_trust(&self, trust: &Trust) {
         let Some(inner) = &self.inner else { return };
         let keeps_authorities = inner.authorities_from_file || trust.authorities.is_empty();
@@ -366,8 +368,8 @@ impl TlsIdentity {
         self.current.read().trust.clone()
     }
 
-    /// Switches to another trust, and to `material` if there is any. On an error the previous ones stay in use. Returns how
-    /// many connections were closed.
+    /// Switches to another trust, and to `material` if there is any. On an error the previous ones
+    /// stay in use. Returns how many connections were closed.
     fn replace(
         &self,
         material: Option<KeyMaterial>,
@@ -427,8 +429,8 @@ impl TlsIdentity {
         };
         match self.authorize(&certificate, roles) {
             Ok((peer, entry)) => Ok(PeerStream::secured(tls.into(), Some(peer), Some(entry))),
-            // On a listener that also serves joining hosts, a revoked peer may join again, and gets an
-            // error that says why other requests are refused.
+            // On a listener that also serves joining hosts, a revoked peer may join again, and gets
+            // an error that says why other requests are refused.
             Err(PeerRefusal::Revoked) if callers == AcceptedCallers::Joining => {
                 self.metrics.refused(PeerRefusal::Revoked);
                 Ok(PeerStream::secured(tls.into(), None, None))
@@ -437,8 +439,8 @@ impl TlsIdentity {
         }
     }
 
-    /// Checks the role and revocation of a peer. The certificate may come from a resumed session, so
-    /// the handshake alone does not tell whether it is still trusted.
+    /// Checks the role and revocation of a peer. The certificate may come from a resumed session,
+    /// so the handshake alone does not tell whether it is still trusted.
     fn authorize(
         &self,
         certificate: &[u8],
@@ -478,8 +480,8 @@ fn check_owner(
     })
 }
 
-/// The server name under which rustls stores sessions to resume. It is not sent, and not compared with
-/// the certificate.
+/// The server name under which rustls stores sessions to resume. It is not sent, and not compared
+/// with the certificate.
 fn session_name(authority: &str) -> rustls::pki_types::ServerName<'static> {
     let letter = |letter: char| {
         if letter.is_ascii_alphanumeric() {

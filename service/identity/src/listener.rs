@@ -71,8 +71,8 @@ pub struct AcceptPolicy {
     pub roles: &'static [PeerRole],
 }
 
-/// Binds `listen`. `[::]` means all addresses of the machine, including IPv4, also if the kernel has no
-/// IPv6.
+/// Binds `listen`. `[::]` means all addresses of the machine, including IPv4, also if the kernel
+/// has no IPv6.
 ///
 /// # Errors
 /// The error of the operating system.
@@ -136,8 +136,8 @@ impl Listener {
         self.address
     }
 
-    /// Accepts a connection, and returns its slot and the address of the client. The caller closes the connection when
-    /// the slot is replaced.
+    /// Accepts a connection, and returns its slot and the address of the client. The caller closes
+    /// the connection when the slot is replaced.
     ///
     /// # Errors
     /// One attempt failed. The next may follow at once.
@@ -162,8 +162,8 @@ impl Listener {
         Ok((tcp, slot, from))
     }
 
-    /// Accepts the next connection, and returns the address of the client. Meanwhile closes connections that have been
-    /// idle for too long.
+    /// Accepts the next connection, and returns the address of the client. Meanwhile closes
+    /// connections that have been idle for too long.
     pub async fn next(&self) -> (ListenerConnection, SocketAddr) {
         loop {
             tokio::select! {
@@ -176,8 +176,9 @@ impl Listener {
         }
     }
 
-    /// Serves gRPC to the peers that `policy` allows, until the process drains and running calls are done.
-    /// The future is boxed, so that the server is compiled here once instead of in each caller.
+    /// Serves gRPC to the peers that `policy` allows, until the process drains and running calls
+    /// are done. The future is boxed, so that the server is compiled here once instead of in each
+    /// caller.
     pub fn serve_grpc(
         self,
         mut server: Server,
@@ -193,8 +194,8 @@ impl Listener {
         Box::pin(router.serve_with_incoming_shutdown(connections, draining))
     }
 
-    /// Accepts connections that `policy` allows, until the process drains. Then the port is closed, so
-    /// that new clients are refused at once.
+    /// Accepts connections that `policy` allows, until the process drains. Then the port is closed,
+    /// so that new clients are refused at once.
     fn into_stream(
         self,
         policy: AcceptPolicy,

@@ -2,8 +2,8 @@
 //! constraints limit to its own addresses, and the container runtimes here are set up to trust it
 //! ([`AUTHORITY`]).
 //!
-//! Runtimes keep a copy of the CA certificate, which stays good as long as the key does. So an unusable
-//! certificate is signed again with the same key, and only a damaged key is replaced.
+//! Runtimes keep a copy of the CA certificate, which stays good as long as the key does. So an
+//! unusable certificate is signed again with the same key, and only a damaged key is replaced.
 //!
 //! The cluster's own TLS does not use this authority.
 
@@ -50,7 +50,8 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * DAY);
 const RENEW_AFTER: Duration = Duration::from_secs(DAY);
 const DAY: u64 = 24 * 3600;
 const NAME: &str = "localhost";
-/// Linux connects this address to 127.0.0.1. Docker's classic image store verifies a mirror at no other local address.
+/// Linux connects this address to 127.0.0.1. Docker's classic image store verifies a mirror at no
+/// other local address.
 const UNSPECIFIED: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The TLS server for clients on this machine. Clones share it.
@@ -107,8 +108,8 @@ impl std::fmt::Debug for LocalTlsServer {
 }
 
 impl LocalTlsServer {
-    /// Opens the authority in `directory`, for loopback and the address that is listened on. What is missing or unusable
-    /// of it is made again.
+    /// Opens the authority in `directory`, for loopback and the address that is listened on. What
+    /// is missing or unusable of it is made again.
     ///
     /// # Errors
     /// The existing authority cannot be read, or is for other addresses. It is not overwritten.
@@ -285,7 +286,8 @@ fn save(directory: &Path, with_key: &str, certificate: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Always valid: runtimes are set up only once, and the clock may be wrong when the authority is made.
+/// Always valid: runtimes are set up only once, and the clock may be wrong when the authority is
+/// made.
 fn authority(addresses: &[IpAddr]) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);

@@ -125,8 +125,8 @@ impl KeyMaterial {
     }
 }
 
-/// Checks that `roots` signed the certificate of a server and that it is valid at `now`. [`Peer`] reads
-/// its name.
+/// Checks that `roots` signed the certificate of a server and that it is valid at `now`. [`Peer`]
+/// reads its name.
 pub(super) fn verify(
     first: &CertificateDer<'_>,
     rest: &[CertificateDer<'_>],

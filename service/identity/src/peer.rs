@@ -1,5 +1,5 @@
-//! The node id and role in a certificate: one URI name, `spiffe://<trust domain>/darner/<role>/<node
-//! id>`. No other field of a certificate is read.
+//! The node id and role in a certificate: one URI name,
+//! `spiffe://<trust domain>/darner/<role>/<node id>`. No other field of a certificate is read.
 //!
 //! Any trust domain is accepted, as long as an authority of this cluster signed the certificate.
 //!
@@ -90,7 +90,8 @@ pub fn uri(role: PeerRole, id: &HostId) -> String {
 }
 
 impl Peer {
-    /// Reads the peer that `certificate` (DER) names. Its signature and validity are not checked here.
+    /// Reads the peer that `certificate` (DER) names. Its signature and validity are not checked
+    /// here.
     ///
     /// # Errors
     /// It cannot be read, or does not have exactly one such name.

@@ -1,6 +1,6 @@
-//! A socket that is read in large pieces. The TLS library reads a few kilobytes with each system call;
-//! here one call reads all that has arrived, and the library takes it from memory. An idle connection
-//! holds no buffer.
+//! A socket that is read in large pieces. The TLS library reads a few kilobytes with each system
+//! call; here one call reads all that has arrived, and the library takes it from memory. An idle
+//! connection holds no buffer.
 
 use std::io;
 use std::pin::Pin;

@@ -1,9 +1,11 @@
 //! TLS between a relay and its sites.
 //!
-//! Each key gives a certificate authority of its own, which opens no port of a cluster. A site names a hash of its key among its ALPN
-//! protocols, and both ends then show certificates of that authority. So the key of one site cannot pose as the relay to another.
+//! Each key gives a certificate authority of its own, which opens no port of a cluster. A site
+//! names a hash of its key among its ALPN protocols, and both ends then show certificates of that
+//! authority. So the key of one site cannot pose as the relay to another.
 //!
-//! Dates of certificates are ignored: a host with the key can issue any, and sites often have wrong clocks.
+//! Dates of certificates are ignored: a host with the key can issue any, and sites often have wrong
+//! clocks.
 
 #[cfg(test)]
 mod tests;
@@ -111,8 +113,8 @@ impl RelayKeys {
         loaded.problem = problem;
     }
 
-    /// The relay's half of the handshake. The stream's peer has the name of its key, or else the node id that it claims. The stream
-    /// fails when its key is removed.
+    /// The relay's half of the handshake. The stream's peer has the name of its key, or else the
+    /// node id that it claims. The stream fails when its key is removed.
     ///
     /// # Errors
     /// The client has none of the keys, or the connection breaks.
@@ -181,8 +183,8 @@ impl RelayKeys {
         Ok((tls, TlsSessionId(session.map_err(io::Error::other)?)))
     }
 
-    /// To a site, a closed connection looks like a cut link, for which it waits. So an end without keys shows the
-    /// certificate of a random one, and the site falls back at once.
+    /// To a site, a closed connection looks like a cut link, for which it waits. So an end without
+    /// keys shows the certificate of a random one, and the site falls back at once.
     fn named_or_first(&self, id: Option<&[u8]>) -> RelayKey {
         let keys = &self.loaded.read().keys;
         let named = keys.iter().find(|it| Some(it.0.id.as_bytes()) == id);
@@ -236,7 +238,8 @@ impl LoadedKeys {
     }
 }
 
-/// Whether [`RelayKeys::connect`] has failed because the server's certificate is not of this site's key.
+/// Whether [`RelayKeys::connect`] has failed because the server's certificate is not of this site's
+/// key.
 pub fn is_other_key(error: &io::Error) -> bool {
     let error = error.get_ref().and_then(|error| error.downcast_ref());
     matches!(error, Some(rustls::Error::InvalidCertificate(_)))

@@ -1,6 +1,6 @@
-//! When a certificate is renewed. Validity goes by the system clock, which may be set at any time and
-//! goes on while the machine is suspended and timers stand still. So the clock is read every [`CLOCK_INTERVAL`]
-//! instead of sleeping until the renewal.
+//! When a certificate is renewed. Validity goes by the system clock, which may be set at any time
+//! and goes on while the machine is suspended and timers stand still. So the clock is read every
+//! [`CLOCK_INTERVAL`] instead of sleeping until the renewal.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits of the pause between failed renewals, which is a hundredth of the validity.
 const MIN_RETRY: Duration = Duration::from_secs(1);
 const MAX_RETRY: Duration = Duration::from_secs(600);
-/// The pause if the certificate is refused or not valid: this process is cut off until it has another.
+/// The pause if the certificate is refused or not valid: this process is cut off until it has
+/// another.
 const RETRY_CUT_OFF: Duration = Duration::from_secs(5);
 
 /// Completes when `held` is due for renewal by `clock`, in seconds since 1970.
@@ -38,8 +39,8 @@ async fn wait(left: impl Fn() -> Duration) {
 }
 
 /// Due after a third of the validity, and up to a thirtieth later, so that processes that joined
-/// together do not renew together. Due at once if the validity begins in the future: the issuer's clock
-/// was ahead.
+/// together do not renew together. Due at once if the validity begins in the future: the issuer's
+/// clock was ahead.
 fn until_due(held: &Peer, now: u64) -> Duration {
     if now < held.not_before {
         return Duration::ZERO;

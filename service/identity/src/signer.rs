@@ -1,5 +1,6 @@
-//! The key with which this node signs piece maps. It is made once and kept in the data directory; the
-//! node's certificate vouches for it. A damaged key is replaced: peers learn the new one when the node registers.
+//! The key with which this node signs piece maps. It is made once and kept in the data directory;
+//! the node's certificate vouches for it. A damaged key is replaced: peers learn the new one when
+//! the node registers.
 
 use std::fs;
 use std::io;

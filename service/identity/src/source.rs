@@ -1,8 +1,9 @@
 //! Where a process gets its first certificate, and what it does until then.
 //!
-//! A scheduler or a manager is of no use without a certificate, so it [waits](CertificateSource::wait). A node
-//! [starts](CertificateSource::start) all the same: it serves its own clients, lacks peers, and goes on trying. Only a node's
-//! first start ends on a fault that needs an operator, so that `darner join` with a wrong token fails visibly.
+//! A scheduler or a manager is of no use without a certificate, so it
+//! [waits](CertificateSource::wait). A node [starts](CertificateSource::start) all the same: it
+//! serves its own clients, lacks peers, and goes on trying. Only a node's first start ends on a
+//! fault that needs an operator, so that `darner join` with a wrong token fails visibly.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,14 +27,16 @@ use super::{
     IdentityError, IdentityMetrics, PeerRole, ProcessIdentity, PublishedAuthorities, files, signer,
 };
 
-/// The part of a node's health that is degraded while it has no certificate that its cluster accepts.
+/// The part of a node's health that is degraded while it has no certificate that its cluster
+/// accepts.
 pub const HEALTH_PART: &str = "identity";
 
 /// The parts that are degraded whenever [`HEALTH_PART`] is. Their advice would then mislead.
 pub const DEPENDENT_PARTS: [&str; 4] = ["membership", "schedulers", "gossip", "peers"];
 
 const RETRY: Pauses = Pauses::new(Duration::from_millis(200), Duration::from_secs(5));
-/// How long a later start of a node waits for its certificate. The manager normally issues one in milliseconds.
+/// How long a later start of a node waits for its certificate. The manager normally issues one in
+/// milliseconds.
 const START_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -102,7 +105,8 @@ impl CertificateSource {
     /// Returns the identity once it has a certificate. That is renewed until the process drains.
     ///
     /// # Errors
-    /// No certificate can be had. While the manager or the store of the cluster key is unreachable, this retries.
+    /// No certificate can be had. While the manager or the store of the cluster key is unreachable,
+    /// this retries.
     pub fn wait<'a>(
         self,
         metrics: &'a IdentityMetrics,
@@ -118,7 +122,8 @@ impl CertificateSource {
         })
     }
 
-    /// Returns a node's identity, also if it has no certificate yet. A node that has never had one is not ready meanwhile.
+    /// Returns a node's identity, also if it has no certificate yet. A node that has never had one
+    /// is not ready meanwhile.
     ///
     /// # Errors
     /// The first attempt has met a fault that [ends the start](Self::ends_start).
@@ -254,7 +259,8 @@ impl CertificateSource {
     }
 }
 
-/// Whether a later attempt may succeed without an operator. Many machines boot with a clock that is years off, and is set later.
+/// Whether a later attempt may succeed without an operator. Many machines boot with a clock that is
+/// years off, and is set later.
 fn may_pass(error: &IdentityError) -> bool {
     matches!(
         error,

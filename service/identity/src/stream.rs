@@ -1,5 +1,5 @@
-//! A connection between processes, plain or under TLS. A TLS connection fails once the certificate of
-//! its peer is revoked or expired ([`super::connections`]).
+//! A connection between processes, plain or under TLS. A TLS connection fails once the certificate
+//! of its peer is revoked or expired ([`super::connections`]).
 
 use std::future::Future as _;
 use std::io;
@@ -22,8 +22,8 @@ use super::connections::ConnectionEntry;
 use super::peer::Peer;
 use super::read_ahead::ReadAhead;
 
-/// How much is encrypted before one write to the socket: a system call for each record would cost more
-/// than it moves.
+/// How much is encrypted before one write to the socket: a system call for each record would cost
+/// more than it moves.
 const WRITE: usize = 256 << 10;
 /// The most that one record carries (RFC 8446, section 5.1).
 const RECORD: usize = 16 << 10;
@@ -60,7 +60,8 @@ pub struct TlsConnection {
     closing: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
-/// A value that both ends of one TLS session share, and no other session has: its channel binding (RFC 9266).
+/// A value that both ends of one TLS session share, and no other session has: its channel binding
+/// (RFC 9266).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TlsSessionId(pub [u8; 32]);
 
@@ -100,9 +101,10 @@ impl PeerStream {
         }))
     }
 
-    /// Reads at least one byte, when the peer is known to send enough to fill `room`. The process sleeps until most of
-    /// that has arrived: on a link of 100 Mbit/s, waking for every packet costs more than decrypting and hashing.
-    /// A connection whose read was cancelled must not be used again.
+    /// Reads at least one byte, when the peer is known to send enough to fill `room`. The process
+    /// sleeps until most of that has arrived: on a link of 100 Mbit/s, waking for every packet
+    /// costs more than decrypting and hashing. A connection whose read was cancelled must not be
+    /// used again.
     ///
     /// # Errors
     /// The connection breaks.

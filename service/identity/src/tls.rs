@@ -1,6 +1,6 @@
-//! TLS configurations: version 1.3 only, with certificates on both sides. A new configuration, with an
-//! empty session cache, is made whenever key, certificate or authorities change, so that no session
-//! outlives the trust it was based on.
+//! TLS configurations: version 1.3 only, with certificates on both sides. A new configuration, with
+//! an empty session cache, is made whenever key, certificate or authorities change, so that no
+//! session outlives the trust it was based on.
 
 use std::sync::Arc;
 
@@ -106,8 +106,9 @@ pub(super) fn server(
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
     config.alpn_protocols = protocol.alpn();
     config.ignore_client_order = true;
-    // Session tickets are encrypted and kept by the client, so the server stores nothing per client. A
-    // ticket holds the peer's certificate, and each resumption issues a new one: one is enough.
+    // Session tickets are encrypted and kept by the client, so the server stores nothing per
+    // client. A ticket holds the peer's certificate, and each resumption issues a new one: one is
+    // enough.
     config.send_tls13_tickets = 1;
     config.ticketer = aws_lc_rs::Ticketer::new().map_err(MaterialError::Key)?;
     Ok(Arc::new(config))
@@ -142,8 +143,8 @@ pub(super) fn client(
     Ok(finished(config, protocol))
 }
 
-/// A client without a certificate, to join a cluster. Without `roots` the server is not authenticated,
-/// and no secret may be sent to it.
+/// A client without a certificate, to join a cluster. Without `roots` the server is not
+/// authenticated, and no secret may be sent to it.
 pub(super) fn joining_client(
     roots: Option<Arc<RootCertStore>>,
     provider: &Arc<CryptoProvider>,
@@ -176,8 +177,8 @@ fn finished(mut config: ClientConfig, protocol: Protocol) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-/// Accepts a server of any name whose certificate `roots` signed; the caller checks the node and role
-/// in it. Without `roots` every certificate is accepted.
+/// Accepts a server of any name whose certificate `roots` signed; the caller checks the node and
+/// role in it. Without `roots` every certificate is accepted.
 #[derive(Debug)]
 struct AnyNameVerifier {
     roots: Option<Arc<RootCertStore>>,

@@ -1,5 +1,6 @@
-//! The ConfigMap in which the manager publishes the cluster's CA certificates. A pod verifies the manager with them before it shows
-//! its token. It reads the API, since the kubelet updates a volume only after a minute or two.
+//! The ConfigMap in which the manager publishes the cluster's CA certificates. A pod verifies the
+//! manager with them before it shows its token. It reads the API, since the kubelet updates a
+//! volume only after a minute or two.
 
 use darner_service::telemetry::with_causes;
 use darner_service_identity::PublishedAuthorities;

@@ -16,7 +16,8 @@ pub struct NodeCordon {
 }
 
 impl NodeCordon {
-    /// `None` outside Kubernetes, and for a seed that is not told its node. A mirror's id is the name of its node.
+    /// `None` outside Kubernetes, and for a seed that is not told its node. A mirror's id is the
+    /// name of its node.
     pub fn of(settings: &Settings) -> Option<Self> {
         let api = KubernetesApi::of(&settings.gossip);
         let own = (settings.mirror.role == Role::Mirror).then(|| settings.node.id.to_string());

@@ -1,9 +1,10 @@
-//! Whether the DaemonSet of this pod has been deleted, as `helm uninstall` does. No later pod will then use the data
-//! that this pod keeps on its node.
+//! Whether the DaemonSet of this pod has been deleted, as `helm uninstall` does. No later pod will
+//! then use the data that this pod keeps on its node.
 //!
-//! Only the API server's own word counts, about a DaemonSet that this process has seen. An uninstall also deletes the
-//! pod's Role and service account, so a request at the pod's end is mostly refused, and a refusal proves nothing. A watch
-//! is authorised only when it begins: it still delivers the deletion.
+//! Only the API server's own word counts, about a DaemonSet that this process has seen. An
+//! uninstall also deletes the pod's Role and service account, so a request at the pod's end is
+//! mostly refused, and a refusal proves nothing. A watch is authorised only when it begins: it
+//! still delivers the deletion.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -110,7 +111,8 @@ impl DaemonSet {
         Ok(())
     }
 
-    /// Reads first: a service account may have only that permission, and a watch does not repeat a missed deletion.
+    /// Reads first: a service account may have only that permission, and a watch does not repeat a
+    /// missed deletion.
     async fn watch(&self) -> Result<(), KubernetesError> {
         self.read().await?;
         let (sets, name) = self.api.locate::<DaemonSetMetadata>(&self.name)?;

@@ -1,4 +1,5 @@
-//! Kubernetes events, which `kubectl describe` shows, and the status of the node that a mirror runs on.
+//! Kubernetes events, which `kubectl describe` shows, and the status of the node that a mirror runs
+//! on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -143,7 +144,8 @@ pub fn node_reference(node: &str) -> ObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("Node".to_owned()),
         name: Some(node.to_owned()),
-        // The kubelet's events of a node have its name as the uid too, and `kubectl describe` looks for that.
+        // The kubelet's events of a node have its name as the uid too, and `kubectl describe` looks
+        // for that.
         uid: Some(node.to_owned()),
         ..ObjectReference::default()
     }

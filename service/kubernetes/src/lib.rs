@@ -1,5 +1,6 @@
-//! The Kubernetes API, used with the service account of the pod. The `kube` library speaks the protocol, and retries
-//! a throttled request when `Retry-After` says. This crate bounds time and size, and names what failed.
+//! The Kubernetes API, used with the service account of the pod. The `kube` library speaks the
+//! protocol, and retries a throttled request when `Retry-After` says. This crate bounds time and
+//! size, and names what failed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -106,7 +107,8 @@ impl KubernetesError {
         let kube::Error::Api(status) = &error else {
             return Self::Request(Box::new(error));
         };
-        // A proxy's 404 has no reason, and the API server's 404 for a path that it does not serve names no object.
+        // A proxy's 404 has no reason, and the API server's 404 for a path that it does not serve
+        // names no object.
         let details = status.details.as_ref();
         let is_missing =
             status.reason == "NotFound" && details.is_none_or(|details| !details.name.is_empty());
@@ -134,8 +136,8 @@ impl KubernetesApi {
         self.account.join("token").exists()
     }
 
-    /// Takes `namespace/name`, or a `name` in the namespace of the pod. Returns the objects of that namespace, and the
-    /// name alone.
+    /// Takes `namespace/name`, or a `name` in the namespace of the pod. Returns the objects of that
+    /// namespace, and the name alone.
     pub fn locate<'a, K>(&self, name: &'a str) -> Result<(Api<K>, &'a str), KubernetesError>
     where
         K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
@@ -147,8 +149,8 @@ impl KubernetesApi {
         Ok((Api::namespaced(self.client()?, namespace.trim()), name))
     }
 
-    /// A client for the life of the process, which reads token and authority again by itself. Its responses have no
-    /// size limit, because a watch is one response.
+    /// A client for the life of the process, which reads token and authority again by itself. Its
+    /// responses have no size limit, because a watch is one response.
     ///
     /// # Errors
     /// The service account cannot be read.
@@ -176,7 +178,8 @@ impl KubernetesApi {
         Ok(config)
     }
 
-    /// A client for a few requests. The kubelet renews token and authority in place, so each client reads them again.
+    /// A client for a few requests. The kubelet renews token and authority in place, so each client
+    /// reads them again.
     fn client(&self) -> Result<Client, KubernetesError> {
         let bounded = MapResponseLayer::new(|response: Response<Box<DynBody>>| {
             response.map(|body| Limited::new(body, MAX_BODY))
@@ -192,7 +195,8 @@ impl KubernetesApi {
     }
 }
 
-/// Waits for a request, for which the service account needs `permission`, such as `list endpointslices`.
+/// Waits for a request, for which the service account needs `permission`, such as
+/// `list endpointslices`.
 pub async fn call<T>(
     permission: &'static str,
     request: impl Future<Output = kube::Result<T>>,

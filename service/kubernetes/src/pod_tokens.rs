@@ -1,9 +1,11 @@
 //! Finds out which member a pod may become, from its bound service account token.
 //!
-//! The API server says which pod the token is bound to. That pod's owner gives the role, since roles may share a service account. A
-//! mirror gets the name of its node, and a seed or scheduler that of its pod. A kubelet can change neither.
+//! The API server says which pod the token is bound to. That pod's owner gives the role, since
+//! roles may share a service account. A mirror gets the name of its node, and a seed or scheduler
+//! that of its pod. A kubelet can change neither.
 //!
-//! From Kubernetes 1.30 on, a token also has the UID of the pod's Node. The API server does not check that this Node still exists.
+//! From Kubernetes 1.30 on, a token also has the UID of the pod's Node. The API server does not
+//! check that this Node still exists.
 
 use darner_proto::id::Role;
 use darner_service_settings::Settings;
@@ -102,7 +104,8 @@ impl PodTokens {
         Ok(member.ok_or(PodTokenFault::OtherWorkload))
     }
 
-    /// The UID of the Node that has this name now. The chart lets the manager list nodes, but not get them.
+    /// The UID of the Node that has this name now. The chart lets the manager list nodes, but not
+    /// get them.
     pub async fn node_uid(&self, name: &str) -> Result<Option<String>, KubernetesError> {
         let nodes = Api::<Node>::all(self.api.client()?);
         let named = ListParams::default().fields(&format!("metadata.name={name}"));
@@ -130,7 +133,8 @@ fn bound_pod(status: TokenReviewStatus) -> Result<BoundPod, PodTokenFault> {
         let error = error.unwrap_or_else(|| "the API server gives no reason".to_owned());
         return Err(PodTokenFault::Review(error));
     }
-    // An authenticator that knows no audiences accepts a token for the API server, and then names none.
+    // An authenticator that knows no audiences accepts a token for the API server, and then names
+    // none.
     if !status.audiences.iter().flatten().any(|it| it == AUDIENCE) {
         return Err(PodTokenFault::OtherAudience);
     }

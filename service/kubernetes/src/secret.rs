@@ -1,5 +1,5 @@
-//! Kubernetes Secrets that this process creates if they are missing, so that installation tools need
-//! not generate any, and a new installation changes none.
+//! Kubernetes Secrets that this process creates if they are missing, so that installation tools
+//! need not generate any, and a new installation changes none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use serde_json::json;
 
 use super::{KubernetesApi, KubernetesError, call};
 
-/// Attempts if other processes change the same Secret at the same time; the second one mostly succeeds.
+/// Attempts if other processes change the same Secret at the same time; the second one mostly
+/// succeeds.
 const MAX_ATTEMPTS: usize = 5;
 const PERMISSION: &str = "get, create and patch secrets";
 /// The key in the Secret with the cluster key.
@@ -44,7 +45,8 @@ impl KubernetesSecret {
         &self.name
     }
 
-    /// Reads the Secret, after adding those keys of `wanted` that it lacks, with values from `make`.
+    /// Reads the Secret, after adding those keys of `wanted` that it lacks, with values from
+    /// `make`.
     ///
     /// # Errors
     /// A request failed.

@@ -1,4 +1,5 @@
-//! The progress of `helm test`: a DaemonSet whose pods test their nodes' mirrors in init containers, and then become ready.
+//! The progress of `helm test`: a DaemonSet whose pods test their nodes' mirrors in init
+//! containers, and then become ready.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
@@ -6,7 +7,8 @@ use kube::api::ListParams;
 
 use super::{KubernetesApi, KubernetesError, call};
 
-/// The kubelet starts the third attempt after about ten seconds, which gives a mirror that is starting some time.
+/// The kubelet starts the third attempt after about ten seconds, which gives a mirror that is
+/// starting some time.
 const MAX_ATTEMPTS: i32 = 3;
 /// Enough to name nodes that fail, and few enough for one response.
 const MAX_PODS: u32 = 500;

@@ -1,4 +1,5 @@
-//! The zone and region of a process, from its Node. Kubernetes copies them to pods only from 1.35 on.
+//! The zone and region of a process, from its Node. Kubernetes copies them to pods only from 1.35
+//! on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +12,11 @@ use tokio::time::{Instant, sleep};
 use super::events::read_node;
 use super::{KubernetesApi, KubernetesError};
 
-/// A new node has this taint until the cloud's controller has labelled it. Mirrors tolerate it, so they may start sooner.
+/// A new node has this taint until the cloud's controller has labelled it. Mirrors tolerate it, so
+/// they may start sooner.
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
-/// How long a start waits for those labels, or for the route to the API server, which a new node may lack too.
+/// How long a start waits for those labels, or for the route to the API server, which a new node
+/// may lack too.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY: Duration = Duration::from_millis(500);
 

@@ -1,4 +1,5 @@
-//! The HTTP client for the collector, with the certificates that the variables name. The library reads none of them.
+//! The HTTP client for the collector, with the certificates that the variables name. The library
+//! reads none of them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use super::variables::TraceVariables;
 
 type AnyError = Box<dyn std::error::Error>;
 
-/// Fails if a file cannot be used: spans must not go to a collector that the operator does not trust.
+/// Fails if a file cannot be used: spans must not go to a collector that the operator does not
+/// trust.
 pub(super) fn build(variables: &TraceVariables, timeout: Duration) -> Result<Client, String> {
     let builder = with_certificates(Client::builder().timeout(timeout), variables);
     let builder = builder.map_err(|error| error.to_string())?;
@@ -71,7 +73,8 @@ fn verifier(text: &str) -> Result<ListedCertVerifier, AnyError> {
     Ok(ListedCertVerifier { chains, listed })
 }
 
-/// Parses the file that an option names. Errors do not quote the variable, which may hold a key by mistake.
+/// Parses the file that an option names. Errors do not quote the variable, which may hold a key by
+/// mistake.
 fn read<T>(
     variables: &TraceVariables,
     key: &str,

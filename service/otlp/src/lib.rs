@@ -1,10 +1,11 @@
 //! Sends spans to a collector with OTLP over HTTP, as the standard `OTEL_*` variables say.
 //!
-//! A problem with traces is a warning and never stops the process: platforms set these variables for every pod,
-//! whatever the pod supports.
+//! A problem with traces is a warning and never stops the process: platforms set these variables
+//! for every pod, whatever the pod supports.
 //!
-//! It sends only uncompressed protobuf, and propagates only `tracecontext`. By default it follows the client's sampling
-//! decision, and otherwise traces every request. Pulls never wait for the collector.
+//! It sends only uncompressed protobuf, and propagates only `tracecontext`. By default it follows
+//! the client's sampling decision, and otherwise traces every request. Pulls never wait for the
+//! collector.
 
 mod client;
 mod recorder;
@@ -32,8 +33,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
-/// Turns traces on if the environment asks for them. `service` and `instance` name this process unless the environment
-/// does.
+/// Turns traces on if the environment asks for them. `service` and `instance` name this process
+/// unless the environment does.
 pub fn start(service: &str, instance: &str) {
     let mut variables = environment();
     let provider = provider(&mut variables, service, instance);

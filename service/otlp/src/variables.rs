@@ -1,6 +1,6 @@
-//! Reads the `OTEL_*` variables by OpenTelemetry's specification: an empty one is unset, the case of an enum does not
-//! matter, and an invalid one is ignored with a warning. The library keeps few of these rules, so it only reads the
-//! endpoint itself.
+//! Reads the `OTEL_*` variables by OpenTelemetry's specification: an empty one is unset, the case
+//! of an enum does not matter, and an invalid one is ignored with a warning. The library keeps few
+//! of these rules, so it only reads the endpoint itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -47,7 +47,8 @@ impl TraceVariables {
             .find_map(|name| self.values.get_key_value(name))
     }
 
-    /// Whether the variables ask for traces. Fails if they ask for traces that this program cannot send.
+    /// Whether the variables ask for traces. Fails if they ask for traces that this program cannot
+    /// send.
     pub(super) fn is_wanted(&mut self) -> Result<bool, String> {
         if self.choice("OTEL_SDK_DISABLED", &["true", "false"]) == Some("true") {
             return Ok(false);
@@ -281,7 +282,8 @@ fn pairs(list: &str) -> Option<Vec<(&str, &str)>> {
     items(list).map(pair).collect()
 }
 
-/// Strict percent-decoding: the specification discards a list with an error, where decoders of URLs go on.
+/// Strict percent-decoding: the specification discards a list with an error, where decoders of URLs
+/// go on.
 fn decode(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();

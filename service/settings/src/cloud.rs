@@ -1,7 +1,8 @@
-//! The registries of the three large clouds, recognised by their hosts: ECR, Artifact Registry and ACR. Pure.
+//! The registries of the three large clouds, recognised by their hosts: ECR, Artifact Registry and
+//! ACR. Pure.
 //!
-//! Only the cloud, or the operator's own DNS, decides where such a name leads. So these names may lead into a private
-//! network, although clients choose them.
+//! Only the cloud, or the operator's own DNS, decides where such a name leads. So these names may
+//! lead into a private network, although clients choose them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -77,7 +78,8 @@ pub struct EcrRegistry {
     pub region: String,
     /// The domain of its partition, such as `amazonaws.com`.
     pub partition: &'static str,
-    /// The host of the API that issues its passwords. It is FIPS or dual-stack if the registry's host is.
+    /// The host of the API that issues its passwords. It is FIPS or dual-stack if the registry's
+    /// host is.
     pub api_host: String,
 }
 
@@ -96,7 +98,8 @@ pub fn is_registry(registry: &str) -> bool {
     host == ECR_PUBLIC || CloudRegistry::of(host).is_some()
 }
 
-/// The name under which metrics count a cloud's registry that has no label of its own: one of a fixed set. Managers parse it.
+/// The name under which metrics count a cloud's registry that has no label of its own: one of a
+/// fixed set. Managers parse it.
 pub fn counted_as(registry: &str) -> Option<RegistryPattern> {
     let host = without_https_port(registry);
     let pattern = host_patterns().find(|pattern| is_host_like(pattern, host))?;

@@ -1,6 +1,6 @@
-//! Reads settings from defaults, a TOML file, `DARNER_SECTION__KEY` variables and flags; later sources
-//! override earlier ones. All faults are reported together, each with its file and line, variable or
-//! flag.
+//! Reads settings from defaults, a TOML file, `DARNER_SECTION__KEY` variables and flags; later
+//! sources override earlier ones. All faults are reported together, each with its file and line,
+//! variable or flag.
 //!
 //! [`settings`] declares them. This module does not print, log or exit.
 
@@ -181,8 +181,8 @@ impl Sources {
         }
     }
 
-    /// The directory in an environment variable. Relative paths are ignored, as the XDG base directory
-    /// specification demands.
+    /// The directory in an environment variable. Relative paths are ignored, as the XDG base
+    /// directory specification demands.
     fn directory(&self, variable: &str) -> Option<PathBuf> {
         Some(PathBuf::from(self.variable(variable)?)).filter(|path| path.is_absolute())
     }
@@ -201,7 +201,8 @@ pub fn load(command: ProcessCommand, sources: &Sources) -> Result<Settings, Conf
     check(command, sources, |_| Vec::new()).map(|checked| checked.settings)
 }
 
-/// Loads the settings of `command`, and checks with `start` whether a process could start with them.
+/// Loads the settings of `command`, and checks with `start` whether a process could start with
+/// them.
 ///
 /// # Errors
 /// All faults, together.
@@ -219,7 +220,8 @@ pub fn check(
         rules::check(command, settings, &reader);
         listeners::check(command, settings, &reader);
         let mut faults = start(settings);
-        // `start` tried the default of a setting that is wrong, so its result says nothing about it.
+        // `start` tried the default of a setting that is wrong, so its result says nothing about
+        // it.
         faults.retain(|fault| !reader.is_bad(fault.setting));
         for fault in faults {
             reader.fault_of(fault.setting, fault.message);

@@ -1,9 +1,9 @@
-//! Join tokens: `darner-join.<role>.<number>.<secret>`. The holder of a token gets a certificate of its
-//! role, and can check that the authorities it is given are those of the cluster.
+//! Join tokens: `darner-join.<role>.<number>.<secret>`. The holder of a token gets a certificate of
+//! its role, and can check that the authorities it is given are those of the cluster.
 //!
-//! The manager stores the number and the SHA-256 of the secret. A joining process sends the secret only
-//! to a manager that has proved to know that hash ([`proof`]), so a process in the middle learns
-//! nothing.
+//! The manager stores the number and the SHA-256 of the secret. A joining process sends the secret
+//! only to a manager that has proved to know that hash ([`proof`]), so a process in the middle
+//! learns nothing.
 
 use std::fmt;
 use std::path::Path;
@@ -200,8 +200,8 @@ impl fmt::Debug for TokenHash {
     }
 }
 
-/// Proves to the joining process that made `nonce` that `authorities` come from a manager that knows
-/// the token's hash.
+/// Proves to the joining process that made `nonce` that `authorities` come from a manager that
+/// knows the token's hash.
 pub fn proof(key: &TokenHash, nonce: &[u8], authorities: &[impl AsRef<[u8]>]) -> Vec<u8> {
     hmac::sign(&hmac_key(key), &message(nonce, authorities))
         .as_ref()

@@ -1,4 +1,5 @@
-//! The settings of every role. [`config`] reads and checks them, and the types at this crate's root hold the result.
+//! The settings of every role. [`config`] reads and checks them, and the types at this crate's root
+//! hold the result.
 //!
 //! The other modules parse values and files that settings name.
 

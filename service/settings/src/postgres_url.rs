@@ -1,5 +1,6 @@
 //! Connection URLs of PostgreSQL, which may name several servers as they do for libpq:
-//! `postgres://user@one:5432,other:5433/database`, or lists in the parameters `host`, `hostaddr` and `port`.
+//! `postgres://user@one:5432,other:5433/database`, or lists in the parameters `host`, `hostaddr`
+//! and `port`.
 
 use url::Url;
 
@@ -17,8 +18,8 @@ pub enum PostgresUrlError {
     TooMany,
 }
 
-/// A URL for each server, in order; at least one. `target_session_attrs` is dropped: a manager always needs the server
-/// that accepts writes.
+/// A URL for each server, in order; at least one. `target_session_attrs` is dropped: a manager
+/// always needs the server that accepts writes.
 ///
 /// # Errors
 /// The text is no such URL.

@@ -1,6 +1,8 @@
-//! The text of `[relay] key_file`: on each line a key, and perhaps the name of its site. `#` begins a comment. Pure.
+//! The text of `[relay] key_file`: on each line a key, and perhaps the name of its site. `#` begins
+//! a comment. Pure.
 //!
-//! While the file has a wrong line, the earlier keys stay in use. A file without keys revokes all sites.
+//! While the file has a wrong line, the earlier keys stay in use. A file without keys revokes all
+//! sites.
 
 use std::collections::HashSet;
 

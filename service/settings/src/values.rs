@@ -1,7 +1,9 @@
-//! Sizes, rates, durations and log filters as users write them. Flags, settings, forms and the API all use these parsers.
+//! Sizes, rates, durations and log filters as users write them. Flags, settings, forms and the API
+//! all use these parsers.
 //!
-//! A text that a release has accepted keeps its value. If it is ambiguous or absurd, a warning says how it was read.
-//! Forms and the API cannot warn before they act, so they refuse such a text: see [`Reading::strict`].
+//! A text that a release has accepted keeps its value. If it is ambiguous or absurd, a warning says
+//! how it was read. Forms and the API cannot warn before they act, so they refuse such a text: see
+//! [`Reading::strict`].
 
 pub mod json;
 mod log;
@@ -102,7 +104,8 @@ pub fn rate(text: &str) -> Result<Reading<u64>, String> {
         None => bytes(amount),
     };
     let rate = rate.ok_or_else(|| format!("{text:?} is not a rate such as 50MB/s or 400Mbit/s"))?;
-    // Network engineers write b for bits and B for bytes. A prefix alone is bits to Kubernetes, and bytes to curl.
+    // Network engineers write b for bits and B for bytes. A prefix alone is bits to Kubernetes, and
+    // bytes to curl.
     let is_ambiguous = match bits {
         Some(_) => amount.ends_with("bps") && text.contains('B'),
         None => amount.contains(char::is_alphabetic) && !text.contains('B'),
@@ -181,7 +184,8 @@ pub fn seconds(text: &str) -> Result<Reading<Duration>, String> {
     .warn_if(is_rounded, "only whole seconds count here"))
 }
 
-/// A pasted size may have a non-breaking space. A fraction without a unit is a mistake, which the library reads as bytes.
+/// A pasted size may have a non-breaking space. A fraction without a unit is a mistake, which the
+/// library reads as bytes.
 fn bytes(text: &str) -> Option<u64> {
     let ByteSize(bytes) = text.trim().replace(char::is_whitespace, " ").parse().ok()?;
     (text.contains(char::is_alphabetic) || !text.contains('.')).then_some(bytes)

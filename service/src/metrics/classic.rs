@@ -1,9 +1,9 @@
-//! Converts OpenMetrics text, which the metrics library writes, to the classic Prometheus text format,
-//! which all tools read.
+//! Converts OpenMetrics text, which the metrics library writes, to the classic Prometheus text
+//! format, which all tools read.
 //!
-//! In the classic format a counter's family has the name of its samples (`…_total`), the type `unknown`
-//! is called `untyped`, and there are no units and no end mark. It has no `info` type, so none is used
-//! here.
+//! In the classic format a counter's family has the name of its samples (`…_total`), the type
+//! `unknown` is called `untyped`, and there are no units and no end mark. It has no `info` type, so
+//! none is used here.
 
 pub(super) fn from_open_metrics(text: &str) -> String {
     let mut classic = String::with_capacity(text.len());

@@ -1,8 +1,9 @@
 //! Lets each counter begin at 0 in Prometheus. Pure.
 //!
-//! `rate()` and `increase()` ignore the first sample of a series, and pulls come in bursts. Creating series in advance would not
-//! be enough: the names of registries are not known, and a new node pulls its images before its first scrape. So scrapers get 0
-//! for a new series until one of them comes a second time. By then its replicas have seen the 0 too. All scrapers get the same
+//! `rate()` and `increase()` ignore the first sample of a series, and pulls come in bursts.
+//! Creating series in advance would not be enough: the names of registries are not known, and a new
+//! node pulls its images before its first scrape. So scrapers get 0 for a new series until one of
+//! them comes a second time. By then its replicas have seen the 0 too. All scrapers get the same
 //! values, so none sees a counter fall.
 
 use std::collections::HashMap;
@@ -11,7 +12,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After so long without a scrape, new series keep their values, or old traffic would look like a burst.
+/// After so long without a scrape, new series keep their values, or old traffic would look like a
+/// burst.
 const MAX_GAP: Duration = Duration::from_secs(10 * 60);
 /// A proxy may give each scrape another address.
 const MAX_SCRAPERS: usize = 4;

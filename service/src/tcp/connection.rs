@@ -1,4 +1,5 @@
-//! A TCP connection and a bound port. They are the kernel's, except on a [simulated host](crate::simulation).
+//! A TCP connection and a bound port. They are the kernel's, except on a [simulated
+//! host](crate::simulation).
 
 use std::future::poll_fn;
 use std::io;

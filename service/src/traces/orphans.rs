@@ -1,7 +1,8 @@
 //! Puts a download that a scheduler has started into the trace of the pull that needs it.
 //!
-//! A seed gets its lease from a scheduler, which knows no traces. The child that waits for the content asks the seed
-//! at about the same time, and sometimes after a small download has ended. That request adopts the download's spans.
+//! A seed gets its lease from a scheduler, which knows no traces. The child that waits for the
+//! content asks the seed at about the same time, and sometimes after a small download has ended.
+//! That request adopts the download's spans.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,7 +18,8 @@ use crate::shutdown::ProcessShutdown;
 
 /// A download that no request has adopted after this time gets a trace of its own.
 pub const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limits on the downloads that wait, and on the ended spans of each. Beyond them a download gets its own trace.
+/// Limits on the downloads that wait, and on the ended spans of each. Beyond them a download gets
+/// its own trace.
 const MAX_ORPHANS: usize = 1024;
 const MAX_ENDED_SPANS: usize = 64;
 
@@ -55,7 +57,8 @@ pub fn await_request(content: &Digest, shutdown: &ProcessShutdown) -> TraceParen
     TraceParent(Some(ParentKind::Awaited(adoption)))
 }
 
-/// Makes the current span the parent of the download of `content`, if that waits for one. Returns whether it did.
+/// Makes the current span the parent of the download of `content`, if that waits for one. Returns
+/// whether it did.
 pub fn adopt(content: &Digest) -> bool {
     let Some(request) = TraceParent::current().ids() else {
         return false;
@@ -84,7 +87,8 @@ impl Adoption {
         }
     }
 
-    /// Sets the parent unless it is set already, and exports the spans that have ended. Returns whether it set it.
+    /// Sets the parent unless it is set already, and exports the spans that have ended. Returns
+    /// whether it set it.
     fn decide(&self, parent: Option<SpanIds>) -> bool {
         let is_first = self.parent.set(parent).is_ok();
         let ended = std::mem::take(&mut *self.ended.lock());

@@ -1,4 +1,5 @@
-//! What spans need from a tracing library. `service/otlp` provides it, so that only the binary depends on that library.
+//! What spans need from a tracing library. `service/otlp` provides it, so that only the binary
+//! depends on that library.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -1,4 +1,5 @@
-//! Plans an import with what the cluster holds, and refuses one whose blobs are nowhere before any byte is sent.
+//! Plans an import with what the cluster holds, and refuses one whose blobs are nowhere before any
+//! byte is sent.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -34,7 +35,8 @@ pub(super) struct ImportPreparation {
 }
 
 impl ImportPreparation {
-    /// The plan, and the blobs to send. The upload's lease then protects those that the cluster holds.
+    /// The plan, and the blobs to send. The upload's lease then protects those that the cluster
+    /// holds.
     pub(super) async fn run(
         &self,
         upload: &ImportUpload<'_>,
@@ -50,7 +52,8 @@ impl ImportPreparation {
             if missing.is_empty() {
                 return Ok((plan, lacking));
             }
-            // The first plan may have taken a platform from an earlier import, of which the cluster has lost a layer.
+            // The first plan may have taken a platform from an earlier import, of which the cluster
+            // has lost a layer.
             if is_second_plan {
                 return Err(report_missing(&plan.images, &missing));
             }

@@ -25,7 +25,8 @@ use crate::mirror_client::MirrorClient;
 /// Small enough to stay in the CPU's cache until it is sent.
 const CHUNK: usize = 256 << 10;
 const MAX_SMALL: u64 = 1 << 20;
-/// Small blobs that are sent at the same time. Larger ones go one by one, which suits a spinning disk.
+/// Small blobs that are sent at the same time. Larger ones go one by one, which suits a spinning
+/// disk.
 const MAX_CONCURRENT: usize = 8;
 /// A node may stop or fill up during an upload. Each attempt sends only what is lacking then.
 const ATTEMPTS: usize = 3;
@@ -200,7 +201,8 @@ async fn send_file(
         source: None,
     };
     progress.on_event(&name, opened);
-    // The kernel reads ahead and buffers the socket, so a second thread for reading would gain nothing.
+    // The kernel reads ahead and buffers the socket, so a second thread for reading would gain
+    // nothing.
     let offsets = stream::iter((0..size).step_by(CHUNK));
     let chunks = offsets.map(move |offset| file.read_at(offset, CHUNK).map(Bytes::from));
     let (counter, row) = (progress.clone(), name.clone());

@@ -183,7 +183,8 @@ impl ProgressRow {
         let template = size.map_or(WITHOUT_SIZE, |_| WITH_SIZE);
         let style = ProgressStyle::with_template(template);
         let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
-        // Hidden until it is shown with the others: a bar that draws by itself leaves a row that is never cleared.
+        // Hidden until it is shown with the others: a bar that draws by itself leaves a row that is
+        // never cleared.
         let bar = ProgressBar::with_draw_target(size, ProgressDrawTarget::hidden());
         let bar = bar.with_style(style.progress_chars("=> "));
         let now = Instant::now();

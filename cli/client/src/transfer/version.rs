@@ -2,8 +2,9 @@
 //!
 //! `If-Range` alone is not enough: servers and caches exist that honour `Range` and ignore it.
 //!
-//! Without a known digest, resuming needs a strong `ETag`, or a `Last-Modified` that is a second older than the response.
-//! If a server sends neither a length nor chunks, only a digest tells a cut from the end.
+//! Without a known digest, resuming needs a strong `ETag`, or a `Last-Modified` that is a second
+//! older than the response. If a server sends neither a length nor chunks, only a digest tells a
+//! cut from the end.
 
 use std::fmt;
 
@@ -187,8 +188,8 @@ impl ContentIdentity {
     }
 }
 
-/// The offset of a response's first byte, and the size of the whole content if it is stated. `None` if the response
-/// has no content, or if its headers contradict each other.
+/// The offset of a response's first byte, and the size of the whole content if it is stated. `None`
+/// if the response has no content, or if its headers contradict each other.
 fn extent(status: StatusCode, headers: &HeaderMap) -> Option<(u64, Option<u64>)> {
     let length = text(headers, &CONTENT_LENGTH).and_then(|length| length.parse::<u64>().ok());
     let range = text(headers, &CONTENT_RANGE).and_then(content_range);

@@ -32,7 +32,8 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// As many as wget follows.
 const MAX_REDIRECTS: usize = 20;
-/// The Hugging Face Hub's header with the SHA-256 of a large file, in the response that redirects to the file.
+/// The Hugging Face Hub's header with the SHA-256 of a large file, in the response that redirects
+/// to the file.
 const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
 /// The length of a range for a server that wants ranges. CDNs send at most some tens of GB at once.
 const PART_LENGTH: u64 = 4 << 30;
@@ -51,7 +52,8 @@ pub(super) enum GetRoute {
 #[derive(Debug)]
 pub(super) struct GetClient {
     mirror: MirrorConnection,
-    /// Made when it is needed, because reading the system's CA certificates costs more than a small download.
+    /// Made when it is needed, because reading the system's CA certificates costs more than a small
+    /// download.
     origin: OnceLock<reqwest::Client>,
     /// For each [`GetRoute`], whether its server has responded since the client last gave up on it.
     has_responded: [AtomicBool; 2],
@@ -131,7 +133,8 @@ impl GetClient {
         // Of the user's headers, the library withholds only these from another host.
         let mut names = self.headers.keys();
         let has_other_headers = names.any(|name| name != AUTHORIZATION && name != COOKIE);
-        // `send_request` follows the redirects that would take them there, and the hub's, which have the hash of the file.
+        // `send_request` follows the redirects that would take them there, and the hub's, which
+        // have the hash of the file.
         let redirects = redirect::Policy::custom(move |attempt| {
             let leaves = |from: &Url| has_other_headers && from.origin() != attempt.url().origin();
             if attempt
@@ -200,14 +203,16 @@ impl GetClient {
     fn has_fallback(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> bool {
         let has_server = match target {
             GetTarget::Digest(_) => false,
-            // A mirror that answers speaks for the hub: it may block the model, or stand for another hub.
+            // A mirror that answers speaks for the hub: it may block the model, or stand for
+            // another hub.
             GetTarget::Url(url) if is_hub_url(url) => error.is_unreachable(),
             GetTarget::Url(_) | GetTarget::Object(_) => true,
         };
         route == GetRoute::Mirror && has_server && !self.only_mirror
     }
 
-    /// Requests all of `target` and gives the response to `read`. It retries and falls back as the download of a file does.
+    /// Requests all of `target` and gives the response to `read`. It retries and falls back as the
+    /// download of a file does.
     pub(super) async fn fetch<T>(
         &self,
         target: &GetTarget,
@@ -237,8 +242,8 @@ impl GetClient {
         self.objects.list(directory).await
     }
 
-    /// Requests the file or a part of it. If the URL is refused and the digest is known, asks the cluster for that
-    /// digest instead.
+    /// Requests the file or a part of it. If the URL is refused and the digest is known, asks the
+    /// cluster for that digest instead.
     pub(super) async fn open(
         &self,
         route: GetRoute,
@@ -350,8 +355,8 @@ impl GetClient {
         })
     }
 
-    /// Sends a request to the mirror, which may wait long for the origin server. Pings it meanwhile, to notice sooner
-    /// if it hangs.
+    /// Sends a request to the mirror, which may wait long for the origin server. Pings it
+    /// meanwhile, to notice sooner if it hangs.
     async fn send_to_mirror(
         &self,
         request: reqwest::RequestBuilder,
@@ -524,7 +529,8 @@ impl RefusingResponse {
     }
 }
 
-/// The error for a response that has no content, with the first line of its body or a storage's error code.
+/// The error for a response that has no content, with the first line of its body or a storage's
+/// error code.
 pub(crate) async fn refused(response: Response, server_name: String) -> GetError {
     refusal_error(&RefusingResponse::read(response).await, server_name)
 }

@@ -227,7 +227,8 @@ impl GetError {
         )
     }
 
-    /// Whether a request for a listing shows that there is no such directory, as opposed to failing for now.
+    /// Whether a request for a listing shows that there is no such directory, as opposed to failing
+    /// for now.
     pub(super) fn says_no_directory(&self) -> bool {
         match self {
             Self::Status { .. } => !self.is_transient(),

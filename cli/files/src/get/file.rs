@@ -1,7 +1,7 @@
 //! Downloads one file to its output, from the mirror or else from the file's own server.
 //!
-//! If the mirror goes down, the transfer retries, since it may be restarting. After that it falls back to the origin
-//! server, and returns to the mirror as soon as that is back.
+//! If the mirror goes down, the transfer retries, since it may be restarting. After that it falls
+//! back to the origin server, and returns to the mirror as soon as that is back.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -30,8 +30,8 @@ pub(super) struct GetRequest<'a> {
     /// The file's name in the progress display.
     pub(super) name: &'a str,
     pub(super) expected: ExpectedContent,
-    /// Whether the file is one of a tree. It then gets the server's date, and is skipped while the dates match. The
-    /// caller syncs its directory.
+    /// Whether the file is one of a tree. It then gets the server's date, and is skipped while the
+    /// dates match. The caller syncs its directory.
     pub(super) is_in_tree: bool,
     pub(super) pages: AcceptedPages,
 }
@@ -150,8 +150,9 @@ impl FileSource<'_> {
         }
     }
 
-    /// A mirror cuts the connection when it finds that bytes which it has sent were wrong, and then refuses to
-    /// continue them. Another server must not continue them either. A mirror that has stopped is no such sign.
+    /// A mirror cuts the connection when it finds that bytes which it has sent were wrong, and then
+    /// refuses to continue them. Another server must not continue them either. A mirror that has
+    /// stopped is no such sign.
     fn distrusts_bytes(&mut self, error: &GetError, step: RecoveryStep) -> bool {
         let is_cut = self.route == GetRoute::Mirror
             && matches!(error, GetError::Interrupted { source: Some(_) });

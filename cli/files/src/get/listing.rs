@@ -1,5 +1,5 @@
-//! Parses the directory listings of web servers (nginx's autoindex, Apache's mod_autoindex, Python's http.server and
-//! similar). Pure.
+//! Parses the directory listings of web servers (nginx's autoindex, Apache's mod_autoindex,
+//! Python's http.server and similar). Pure.
 //!
 //! Accepts only links below the page, on the same host, whose names are valid local file names.
 
@@ -69,7 +69,8 @@ fn entry(page: &Url, mut url: Url) -> Option<ListingEntry> {
     })
 }
 
-/// Decodes a URL path segment to a local file name, if it is valid. File names are bytes and need not be UTF-8.
+/// Decodes a URL path segment to a local file name, if it is valid. File names are bytes and need
+/// not be UTF-8.
 fn name(part: &str) -> Option<OsString> {
     let name: Vec<u8> = percent_decode_str(part).collect();
     is_name(&name).then(|| OsString::from_vec(name))

@@ -1,7 +1,7 @@
 //! Downloads a model or dataset of the Hugging Face Hub, or a folder or file of one.
 //!
-//! Files are named by their hub URLs; [`GetClient`] maps these to the mirror's `/hf` path, and to `HF_ENDPOINT` if no
-//! mirror answers. The token is read from where the hub's own tools keep it.
+//! Files are named by their hub URLs; [`GetClient`] maps these to the mirror's `/hf` path, and to
+//! `HF_ENDPOINT` if no mirror answers. The token is read from where the hub's own tools keep it.
 //!
 //! A mirror's refusal is final. An `HF_ENDPOINT` whose path is `/hf` is the default for `--via`.
 
@@ -80,7 +80,8 @@ fn check_flags_for_folder(args: &GetArgs) -> Result<(), GetError> {
     }
 }
 
-/// A client with the user's token and endpoint. An endpoint that is a mirror replaces the default one.
+/// A client with the user's token and endpoint. An endpoint that is a mirror replaces the default
+/// one.
 fn client(args: &mut GetArgs) -> Result<GetClient, GetError> {
     let is_given = args.headers.iter().any(|(name, _)| name == AUTHORIZATION);
     if let Some(token) = token().filter(|_| !is_given) {
@@ -102,7 +103,8 @@ fn client(args: &mut GetArgs) -> Result<GetClient, GetError> {
     Ok(GetClient::new(args, None)?.with_hub(endpoint))
 }
 
-/// The hub's description of the revision. `@feature/x` is the path `x` of `feature`, or else the branch `feature/x`.
+/// The hub's description of the revision. `@feature/x` is the path `x` of `feature`, or else the
+/// branch `feature/x`.
 async fn described(client: &GetClient, mut uri: HubUri) -> Result<(HubUri, Value), GetError> {
     let mut found = json(client, url(&uri.revision.api("revision"))?).await;
     let is_missing = matches!(

@@ -1,12 +1,14 @@
 //! A partial download, kept in a hidden file beside the output until it is complete.
 //!
-//! `.<name>.darner-part` holds the bytes. `.<name>.darner-from` holds the digest of the URL (so that no signed URL is
-//! left on disk) and the version of the bytes. A file that arrives in one chunk needs none. Symbolic links are followed and kept.
+//! `.<name>.darner-part` holds the bytes. `.<name>.darner-from` holds the digest of the URL (so
+//! that no signed URL is left on disk) and the version of the bytes. A file that arrives in one
+//! chunk needs none. Symbolic links are followed and kept.
 //!
-//! Devices and pipes are written directly. If their download starts again, the bytes that they have are only compared.
+//! Devices and pipes are written directly. If their download starts again, the bytes that they have
+//! are only compared.
 //!
-//! A replaced file keeps its owner and permissions. A file that cannot be replaced, because it is a mount point or its
-//! directory is not writable, is overwritten once the download is complete.
+//! A replaced file keeps its owner and permissions. A file that cannot be replaced, because it is a
+//! mount point or its directory is not writable, is overwritten once the download is complete.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata, Permissions, TryLockError};
@@ -51,8 +53,8 @@ pub(super) struct PartialGetFile {
     request_digest: Digest,
     file: Arc<File>,
     received: Received,
-    /// The length and digest of what a device or pipe got before the download started again, until `received` has
-    /// caught up.
+    /// The length and digest of what a device or pipe got before the download started again, until
+    /// `received` has caught up.
     written_before: Option<(u64, Digest)>,
 }
 
@@ -156,7 +158,8 @@ fn directory_of(path: &Path) -> &Path {
     directory.unwrap_or(Path::new("."))
 }
 
-/// Gives `file` the owner and permissions of the file at `output`, if there is one, and these `more`.
+/// Gives `file` the owner and permissions of the file at `output`, if there is one, and these
+/// `more`.
 fn inherit(file: &File, output: &Path, more: u32) {
     let Some(old) = std::fs::metadata(output).ok().filter(Metadata::is_file) else {
         return;
@@ -267,7 +270,8 @@ impl PartialGetFile {
         let received = Received::read(&*self.file, expected);
         self.received = received.map_err(GetError::file(&paths.path, "read"))?;
         match expected.digest {
-            // Any version may follow now, so a later run without the digest must not trust the old validator.
+            // Any version may follow now, so a later run without the digest must not trust the old
+            // validator.
             Some(_) => describe(paths, &self.request_digest, &expected.into())?,
             None => self.received.set_version(version),
         }
@@ -299,7 +303,8 @@ impl PartialGetFile {
         Ok(bytes.slice(known..))
     }
 
-    /// Gives the complete file its name, and returns its digest. [`sync_directory`] makes the name durable.
+    /// Gives the complete file its name, and returns its digest. [`sync_directory`] makes the name
+    /// durable.
     pub(super) async fn finish(self, modified: Option<SystemTime>) -> Result<Digest, GetError> {
         blocking(move || self.finish_now(modified)).await
     }
@@ -410,7 +415,8 @@ impl TransferSink for PartialGetFile {
     }
 }
 
-/// Empties a partial file, and removes its metadata. So no bytes are ever described as another version.
+/// Empties a partial file, and removes its metadata. So no bytes are ever described as another
+/// version.
 fn reset(mut file: &File, paths: &mut PartialFilePaths) -> Result<(), GetError> {
     // ext4 writes out a truncated file when it is closed, so an empty one is left alone.
     if !file.metadata().is_ok_and(|found| found.len() == 0) {

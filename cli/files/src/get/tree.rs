@@ -1,7 +1,9 @@
-//! Downloads a directory of a web server or a storage recursively: lists it, then fetches a few files at a time. A
-//! failed file is reported and does not stop the rest. Nothing that is listed is left out silently.
+//! Downloads a directory of a web server or a storage recursively: lists it, then fetches a few
+//! files at a time. A failed file is reported and does not stop the rest. Nothing that is listed is
+//! left out silently.
 //!
-//! A local file is skipped if it has the listed digest, or without one if its date matches the server's.
+//! A local file is skipped if it has the listed digest, or without one if its date matches the
+//! server's.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,7 +27,8 @@ use crate::limits::MAX_PAGE;
 
 /// Concurrent requests to a web server, as many as a browser would send to one host.
 const MAX_WEB_REQUESTS: usize = 6;
-/// The same for a cloud's storage and the Hugging Face Hub, which are built for more. Small files mostly wait for round trips.
+/// The same for a cloud's storage and the Hugging Face Hub, which are built for more. Small files
+/// mostly wait for round trips.
 const MAX_CLOUD_REQUESTS: usize = 16;
 /// The depth without `--depth`.
 const MAX_DEPTH: usize = 16;
@@ -38,7 +41,8 @@ struct TreeEntry {
     url: Url,
     path: PathBuf,
     depth: usize,
-    /// Listed as a file, but served as HTML: either a directory, as some servers list them, or an HTML file.
+    /// Listed as a file, but served as HTML: either a directory, as some servers list them, or an
+    /// HTML file.
     maybe_page: bool,
     expected: ExpectedContent,
 }
@@ -57,7 +61,8 @@ struct Tree<'a> {
     args: &'a GetArgs,
     client: &'a GetClient,
     max_requests: usize,
-    /// Each local path, with whether it is a directory. Not the URLs: two directories may redirect to one.
+    /// Each local path, with whether it is a directory. Not the URLs: two directories may redirect
+    /// to one.
     seen: BTreeSet<(PathBuf, bool)>,
     downloaded: usize,
     failed: usize,
@@ -217,7 +222,8 @@ impl<'a> Tree<'a> {
         Ok(files)
     }
 
-    /// Reports a directory that is too deep. That is a failure, unless the user has chosen the depth.
+    /// Reports a directory that is too deep. That is a failure, unless the user has chosen the
+    /// depth.
     fn may_enter(&mut self, directory: &TreeEntry) -> bool {
         let limit = self.args.depth.unwrap_or(MAX_DEPTH);
         let path = &directory.path;
@@ -267,7 +273,8 @@ impl<'a> Tree<'a> {
         let (client, output) = (self.client, &self.args.output);
         // Directories without a file in the end are not kept.
         let created = Arc::new(CreatedPaths::default());
-        // Directories come first, so that a file with the name of one fails, and not all files below it.
+        // Directories come first, so that a file with the name of one fails, and not all files
+        // below it.
         let (mut ready, mut directories) = (Vec::new(), BTreeSet::new());
         for found in files {
             let mut directory = output.join(&found.path);

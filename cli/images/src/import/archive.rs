@@ -1,12 +1,14 @@
 //! Finds the entries of a tar archive. No entry becomes a file: the archive is read in place.
 //!
-//! A compressed archive or a pipe is copied to one nameless file, the spool. Its headers are checked as they pass, so a fault
-//! or an entry that is too large shows before the rest is read.
+//! A compressed archive or a pipe is copied to one nameless file, the spool. Its headers are
+//! checked as they pass, so a fault or an entry that is too large shows before the rest is read.
 //!
-//! A file may hold several archives, joined by `cat`. Each is indexed separately, since their paths are the same.
+//! A file may hold several archives, joined by `cat`. Each is indexed separately, since their paths
+//! are the same.
 //!
-//! The spool is in `TMPDIR`, else in the mirror's data directory if its token is readable, else in `/tmp`. Spools may take
-//! half of the free space there. An archive is refused if an image needs one of its sparse entries.
+//! The spool is in `TMPDIR`, else in the mirror's data directory if its token is readable, else in
+//! `/tmp`. Spools may take half of the free space there. An archive is refused if an image needs
+//! one of its sparse entries.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -84,7 +86,8 @@ struct SpoolingReader<'a> {
     room: &'a mut SpoolRoom,
 }
 
-/// Fails a read beyond `budget`, or before the block of zeros that ends a whole archive. Seeking is free.
+/// Fails a read beyond `budget`, or before the block of zeros that ends a whole archive. Seeking is
+/// free.
 struct HeaderReader<'a, R> {
     /// The archive's first block, if that was already taken from `input`.
     first_block: VecDeque<u8>,
@@ -233,7 +236,8 @@ fn is_header(block: &[u8]) -> bool {
     header.as_ustar().is_some() || header.as_gnu().is_some()
 }
 
-/// In PAX form, a sparse entry looks like a regular file with a made-up path. Its attributes have the real one.
+/// In PAX form, a sparse entry looks like a regular file with a made-up path. Its attributes have
+/// the real one.
 fn path_and_sparseness(entry: &mut Entry<'_, impl Read>) -> Result<(String, bool), LayoutError> {
     let mut path = entry.path_bytes().into_owned();
     let mut is_sparse = entry.header().entry_type().is_gnu_sparse();

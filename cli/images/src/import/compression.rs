@@ -8,7 +8,8 @@ use super::LayoutError;
 
 /// The bytes that [`Compression::of`] needs.
 pub(super) const MAGIC_BYTES: usize = 8;
-/// The decoder holds the window that the archive demands in memory. The bundles of RKE2 have 32 MiB.
+/// The decoder holds the window that the archive demands in memory. The bundles of RKE2 have 32
+/// MiB.
 pub const MAX_ZSTD_WINDOW: u64 = 512 << 20;
 /// The library tells its errors apart only by their text.
 pub(super) const WINDOW_TOO_LARGE: &str = "requires too much memory";

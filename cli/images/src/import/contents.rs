@@ -1,10 +1,12 @@
 //! Lists the manifests and blobs below an entry of an index.
 //!
-//! A bundle may leave out what the cluster holds. Absent layers are listed like any others, and the upload finds out whether a
-//! node has them. Absent manifests and configurations are read from the cluster's imports.
+//! A bundle may leave out what the cluster holds. Absent layers are listed like any others, and the
+//! upload finds out whether a node has them. Absent manifests and configurations are read from the
+//! cluster's imports.
 //!
-//! An index may also list platforms that were never exported. So a platform whose manifest or configuration is absent counts
-//! only if the cluster can complete it. An index must keep one platform.
+//! An index may also list platforms that were never exported. So a platform whose manifest or
+//! configuration is absent counts only if the cluster can complete it. An index must keep one
+//! platform.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

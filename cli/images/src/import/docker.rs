@@ -1,10 +1,12 @@
-//! Makes the manifests for Docker's archive, whose `manifest.json` lists only the files of each image.
+//! Makes the manifests for Docker's archive, whose `manifest.json` lists only the files of each
+//! image.
 //!
-//! The bytes of a manifest depend on nothing but those files, and are the ones that `ctr images import` makes. They must never
-//! change, since operators pin their digest. Layers stay compressed or not, as they are.
+//! The bytes of a manifest depend on nothing but those files, and are the ones that
+//! `ctr images import` makes. They must never change, since operators pin their digest. Layers stay
+//! compressed or not, as they are.
 //!
-//! A digest that is only computed would hide damage. So each file is checked against one that the archive states: in the
-//! file's name, or in the image's configuration.
+//! A digest that is only computed would hide damage. So each file is checked against one that the
+//! archive states: in the file's name, or in the image's configuration.
 
 use std::collections::HashMap;
 use std::io::Read;

@@ -1,7 +1,8 @@
-//! The files below one path of the command, which is a folder or an archive. No path or link leads out of it.
+//! The files below one path of the command, which is a folder or an archive. No path or link leads
+//! out of it.
 //!
-//! If the top of a path has no images, the layouts below it count: at any depth in an archive, and two levels deep in a
-//! folder. No archive within a path is opened.
+//! If the top of a path has no images, the layouts below it count: at any depth in an archive, and
+//! two levels deep in a folder. No archive within a path is opened.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -73,8 +74,8 @@ impl FileTree {
         Ok(read.archives.into_iter().map(Self::Archive).collect())
     }
 
-    /// The digests that name files of the OCI layout in `folder`. Layouts may link to one folder of blobs, so those in `listed`
-    /// are skipped.
+    /// The digests that name files of the OCI layout in `folder`. Layouts may link to one folder of
+    /// blobs, so those in `listed` are skipped.
     pub(super) fn blobs_in(
         &self,
         folder: &str,

@@ -1,4 +1,5 @@
-//! The layouts in all paths of the command. They share their blobs, so one may leave out what another has.
+//! The layouts in all paths of the command. They share their blobs, so one may leave out what
+//! another has.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ use super::files::{
 use super::names::IndexEntry;
 use super::{BundleError, LayoutError};
 
-/// Beside one of these files, an invalid list is damaged. Elsewhere it may be another program's file of the same name.
+/// Beside one of these files, an invalid list is damaged. Elsewhere it may be another program's
+/// file of the same name.
 const MARKERS: [&str; 2] = ["oci-layout", "repositories"];
 /// The file that `darner pull` keeps in a layout until it has all images of a list.
 pub(crate) const UNFINISHED: &str = "unfinished";
@@ -164,7 +166,8 @@ impl Bundle {
 }
 
 impl Layout {
-    /// The inner error says why the folder has no list of images. The index comes first, since it has the registry's digests.
+    /// The inner error says why the folder has no list of images. The index comes first, since it
+    /// has the registry's digests.
     fn read(
         path: &Arc<str>,
         files: &Arc<FileTree>,
@@ -194,7 +197,8 @@ impl Layout {
         }
     }
 
-    /// Replaces each entry that has an [`IndexEntry::import_index`]. A tool that copies the entry leaves that index behind.
+    /// Replaces each entry that has an [`IndexEntry::import_index`]. A tool that copies the entry
+    /// leaves that index behind.
     fn expand_entries(&mut self, warnings: &mut Vec<String>) -> Result<(), LayoutError> {
         let mut bytes = 0;
         for entry in std::mem::take(&mut self.entries) {

@@ -20,9 +20,11 @@ const REF_NAME: &str = "org.opencontainers.image.ref.name";
 const BASE_NAME: &str = "org.opencontainers.image.base.name";
 /// Is followed by the registry from which containerd has pulled an image, and has its repositories.
 const PULLED_FROM: &str = "containerd.io/distribution.source.";
-/// In a layout of `darner pull`: the digest of an index whose entries are imported in place of this one.
+/// In a layout of `darner pull`: the digest of an index whose entries are imported in place of this
+/// one.
 pub(crate) const IMPORT_INDEX: &str = "darner.import.index";
-/// cosign and Hauler list what is attached to an image under that image's name, with a `kind` that begins so.
+/// cosign and Hauler list what is attached to an image under that image's name, with a `kind` that
+/// begins so.
 const KIND_PREFIXES: [&str; 2] = ["dev.cosignproject.cosign/", "dev.hauler/"];
 /// In a registry these kinds have tags with these endings. Referrers have no tag.
 const ATTACHED_KINDS: [(&str, Option<&str>); 4] = [
@@ -50,7 +52,8 @@ pub(super) struct EntryName {
     pub(super) tag: Option<Tag>,
     /// The digest in a name such as `app:1@sha256:…`.
     pub(super) pinned: Option<Digest>,
-    /// The last resort for an entry without a name, such as an image that Docker has pulled by its digest.
+    /// The last resort for an entry without a name, such as an image that Docker has pulled by its
+    /// digest.
     pub(super) pulled_from: Option<Repository>,
     /// The entry, for a message.
     pub(super) label: String,

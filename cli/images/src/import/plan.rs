@@ -1,11 +1,13 @@
 //! Decides which entries of a bundle become images, and under which names.
 //!
-//! Many entries only belong to another one: its platforms, its referrers, its signatures, or the index that it is from. They
-//! need no name. Any other entry without a name is reported, and fails the import only if no entry has one.
+//! Many entries only belong to another one: its platforms, its referrers, its signatures, or the
+//! index that it is from. They need no name. Any other entry without a name is reported, and fails
+//! the import only if no entry has one.
 //!
-//! A name without a registry is Docker Hub's. An entry with only containerd's note of its repository is imported by its
-//! digest, and so is one whose tag a later entry has too. `app:1@sha256:…` also gets the tag, unless another entry is named
-//! `app:1`. A second import of an index adds its platforms and signatures to those that the cluster has.
+//! A name without a registry is Docker Hub's. An entry with only containerd's note of its
+//! repository is imported by its digest, and so is one whose tag a later entry has too.
+//! `app:1@sha256:…` also gets the tag, unless another entry is named `app:1`. A second import of an
+//! index adds its platforms and signatures to those that the cluster has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,7 +71,8 @@ pub fn plan(
     if let Some(given) = given {
         planner.rename(&mut entries, given);
     }
-    // The last entry gets the tag. A pinned name may be of an image that the tag has meant long ago.
+    // The last entry gets the tag. A pinned name may be of an image that the tag has meant long
+    // ago.
     entries.sort_by_key(|it| it.name.pinned.is_none());
     for entry in &entries {
         if let Some(repository) = &entry.name.repository
@@ -135,7 +138,8 @@ impl<'a> ImportPlanner<'a> {
         Ok(None)
     }
 
-    /// Bounds the memory. A content may be in the tree of its platform, in that of its index, and in an image.
+    /// Bounds the memory. A content may be in the tree of its platform, in that of its index, and
+    /// in an image.
     fn count(&mut self, contents: usize, path: &Arc<str>) -> Result<(), BundleError> {
         self.contents += contents;
         if self.contents > 3 * MAX_CONTENTS {
@@ -144,7 +148,8 @@ impl<'a> ImportPlanner<'a> {
         Ok(())
     }
 
-    /// Gives the name to the only image. Of several images, it gives it to those without a repository.
+    /// Gives the name to the only image. Of several images, it gives it to those without a
+    /// repository.
     fn rename(&mut self, entries: &mut [PlannedEntry<'_>], GivenName(repository, tag): &GivenName) {
         let below = self
             .trees

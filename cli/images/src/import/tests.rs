@@ -21,7 +21,8 @@ const REF_NAME: &str = "org.opencontainers.image.ref.name";
 const FULL_NAME: &str = "io.containerd.image.name";
 const SPOOL_LIMIT: u64 = 1 << 20;
 
-/// Paths with their content. A content of `-> TARGET` makes a symbolic link, and `=> TARGET` a hard one.
+/// Paths with their content. A content of `-> TARGET` makes a symbolic link, and `=> TARGET` a hard
+/// one.
 type TestFiles = Vec<(String, Vec<u8>)>;
 
 #[derive(Default, Clone)]
@@ -38,7 +39,8 @@ impl TestLayout {
         json!({ "mediaType": media_type, "digest": digest, "size": bytes.len() })
     }
 
-    /// Adds a configuration, a layer and a manifest, in this order. Its platform is arm64 if `text` is that.
+    /// Adds a configuration, a layer and a manifest, in this order. Its platform is arm64 if `text`
+    /// is that.
     fn image(&mut self, text: &str, subject: Option<&Value>) -> Value {
         let architecture = if text == "arm64" { text } else { "amd64" };
         let config = json!({ "os": "linux", "architecture": architecture, "author": text });

@@ -1,11 +1,13 @@
 //! Adds images to a layout, each with all that a cluster will request for it.
 //!
 //! - Signatures and referrers come along, those of each platform and of each other too.
-//! - If one platform is pulled, the imported name means the index only where clients need its digest: if the name pins it, or
-//!   if it is signed. Otherwise the name means the platform's manifest, since `ctr` refuses an index with absent platforms.
-//!   With the index come all its entries for that platform, since each runtime chooses another compression.
-//! - A mirror serves images while their registry is down, but cannot say then whether they are signed. So through a mirror,
-//!   signatures that cannot be read are a warning. From a registry they fail the image.
+//! - If one platform is pulled, the imported name means the index only where clients need its
+//!   digest: if the name pins it, or if it is signed. Otherwise the name means the platform's
+//!   manifest, since `ctr` refuses an index with absent platforms. With the index come all its
+//!   entries for that platform, since each runtime chooses another compression.
+//! - A mirror serves images while their registry is down, but cannot say then whether they are
+//!   signed. So through a mirror, signatures that cannot be read are a warning. From a registry
+//!   they fail the image.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -144,7 +146,8 @@ impl PullBundle<'_> {
                 )
                 .await
                 {
-                    // A list that clients keep still names the referrers that the registry has deleted.
+                    // A list that clients keep still names the referrers that the registry has
+                    // deleted.
                     Err(error)
                         if error.status() == Some(404)
                             && matches!(name.reference, Reference::Digest(_)) =>

@@ -138,8 +138,8 @@ impl PullClient {
         })
     }
 
-    /// Requests a blob from `at` on. Only a request without a range, for which `at` is `None`, makes the mirror
-    /// prefetch other layers.
+    /// Requests a blob from `at` on. Only a request without a range, for which `at` is `None`,
+    /// makes the mirror prefetch other layers.
     pub(super) async fn blob(
         &self,
         digest: &Digest,
@@ -153,7 +153,8 @@ impl PullClient {
         self.send(&blob_name(digest), request).await
     }
 
-    /// A page of a manifest's referrers, and the query for the next one. A link cannot lead to another host or path.
+    /// A page of a manifest's referrers, and the query for the next one. A link cannot lead to
+    /// another host or path.
     pub(super) async fn referrers(
         &self,
         digest: &Digest,

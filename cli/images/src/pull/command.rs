@@ -1,4 +1,5 @@
-//! The arguments of `darner pull`, and its run over all names. An image that fails does not stop the others.
+//! The arguments of `darner pull`, and its run over all names. An image that fails does not stop
+//! the others.
 
 use std::collections::HashSet;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! The registry API of a mirror, for `pull`, `verify`, `setup` and `doctor`. Challenges are followed as by a runtime
-//! without credentials.
+//! The registry API of a mirror, for `pull`, `verify`, `setup` and `doctor`. Challenges are
+//! followed as by a runtime without credentials.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -79,7 +79,8 @@ impl MirrorApi {
         Ok(self.send(registry.as_str(), request).await?.status() != StatusCode::NOT_FOUND)
     }
 
-    /// The settings that the mirror runs with. A program on another machine needs the operator's `token`.
+    /// The settings that the mirror runs with. A program on another machine needs the operator's
+    /// `token`.
     pub async fn describe(
         &self,
         token: Option<&HeaderValue>,
@@ -114,7 +115,8 @@ impl MirrorApi {
         }
     }
 
-    /// An anonymous token for the challenge in `refusal`; `None` if it names no token service, or that wants a login.
+    /// An anonymous token for the challenge in `refusal`; `None` if it names no token service, or
+    /// that wants a login.
     pub(super) async fn token(
         &self,
         refusal: &HeaderMap,
@@ -127,7 +129,8 @@ impl MirrorApi {
         let response = if let Some(request) = self.get_if_own(&url) {
             self.send(&subject, request).await?
         } else {
-            // The registry's own service is reached as the runtime reaches it: with the system's authorities and proxy.
+            // The registry's own service is reached as the runtime reaches it: with the system's
+            // authorities and proxy.
             let failed = |error: reqwest::Error| PullError::TokenService {
                 subject: subject.clone(),
                 source: error.without_url(),

@@ -1,4 +1,5 @@
-//! Reads registries without a mirror: with the mirror's guarded client, and with Docker's credentials and certificates.
+//! Reads registries without a mirror: with the mirror's guarded client, and with Docker's
+//! credentials and certificates.
 
 use std::collections::HashMap;
 use std::env::{home_dir, var_os};

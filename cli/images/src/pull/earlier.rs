@@ -1,6 +1,7 @@
 //! The layers of an earlier bundle, which the next one leaves out.
 //!
-//! They are read from its manifests, and not from its files. So the layers that it has left out itself count too.
+//! They are read from its manifests, and not from its files. So the layers that it has left out
+//! itself count too.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::File;

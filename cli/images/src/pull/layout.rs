@@ -1,10 +1,11 @@
 //! The OCI image-layout directory: what it holds, how blobs get into it, what `index.json` names.
 //!
-//! Files are written under a temporary name and renamed, so they are always complete. Existing blobs are still verified
-//! before reuse, in case of a crash. Interrupted blobs are kept in `.partial` until they are complete.
+//! Files are written under a temporary name and renamed, so they are always complete. Existing
+//! blobs are still verified before reuse, in case of a crash. Interrupted blobs are kept in
+//! `.partial` until they are complete.
 //!
-//! A layout has one entry for each name, so a pull for another platform replaces the first. Until a pull has all its
-//! images, the layout has a file `unfinished`, about which `darner import` warns.
+//! A layout has one entry for each name, so a pull for another platform replaces the first. Until a
+//! pull has all its images, the layout has a file `unfinished`, about which `darner import` warns.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -160,8 +161,8 @@ impl Layout {
         })
     }
 
-    /// Adds the image to `index.json`, replacing any entry of the same name. `imported` has the entries of its
-    /// [`import_index`], if it needs one.
+    /// Adds the image to `index.json`, replacing any entry of the same name. `imported` has the
+    /// entries of its [`import_index`], if it needs one.
     pub(super) async fn name(
         &self,
         top: &RootDescriptor,

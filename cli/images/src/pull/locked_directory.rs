@@ -1,7 +1,7 @@
 //! Keeps a directory locked until its last file operation has ended.
 //!
-//! A blob that fails cancels the other blobs, but their writes and renames go on in blocking threads. The next pull
-//! must not get the lock before these and the cleanup are done.
+//! A blob that fails cancels the other blobs, but their writes and renames go on in blocking
+//! threads. The next pull must not get the lock before these and the cleanup are done.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ impl LockedDirectory {
         self.guard.created.keep_files();
     }
 
-    /// Starts `operation` in a blocking thread at once. It runs to its end even if the future is dropped.
+    /// Starts `operation` in a blocking thread at once. It runs to its end even if the future is
+    /// dropped.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&CreatedPaths) -> T + Send + 'static,

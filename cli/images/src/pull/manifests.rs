@@ -67,7 +67,8 @@ pub(super) async fn fetch(
         observer,
     };
     let top = match &image.reference {
-        // Docker Hub counts each `GET` of a manifest towards its rate limit, and the layout may have this one.
+        // Docker Hub counts each `GET` of a manifest towards its rate limit, and the layout may
+        // have this one.
         tag @ Reference::Tag(_) if client.is_direct() => {
             let by_digest = Reference::Digest(client.resolve(tag).await?);
             match fetcher.manifest(&by_digest, None).await {
@@ -112,7 +113,8 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         Ok(manifest)
     }
 
-    /// The image for `wanted`. With `strict`, an image that no index gives a platform must match it too.
+    /// The image for `wanted`. With `strict`, an image that no index gives a platform must match it
+    /// too.
     async fn one(
         &self,
         image: &ImageName,
@@ -147,7 +149,8 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         })
     }
 
-    /// The index with everything it names, or a single image. Only one manifest is in memory at a time.
+    /// The index with everything it names, or a single image. Only one manifest is in memory at a
+    /// time.
     async fn all(
         &self,
         image: &ImageName,

@@ -1,6 +1,7 @@
 //! Finds what is attached to a manifest: its referrers, and what cosign keeps under tags.
 //!
-//! A 403 or 404 counts as no signature. Signatures that are kept in another repository are not found.
+//! A 403 or 404 counts as no signature. Signatures that are kept in another repository are not
+//! found.
 
 use darner_mirror_upstream::fallback_tag;
 use darner_proto::digest::Digest;
@@ -64,7 +65,8 @@ async fn referrers_by_tag(client: &PullClient, subject: &Digest) -> Result<Vec<D
     Ok(list.and_then(|it| entries(&it.bytes)).unwrap_or_default())
 }
 
-/// `None` for anything but an index, such as the web page that some registries send for an unknown path.
+/// `None` for anything but an index, such as the web page that some registries send for an unknown
+/// path.
 fn entries(list: &[u8]) -> Option<Vec<Digest>> {
     let index = Manifest::parse(list).ok().filter(|it| it.is_index)?;
     Some(index.manifests().map(|entry| entry.digest).collect())

@@ -209,7 +209,8 @@ async fn an_interrupted_blob_is_resumed() {
     assert_eq!(ranges, expected);
 }
 
-/// Otherwise the mirror would prefetch small layers, and `darner verify` would name the store as their source.
+/// Otherwise the mirror would prefetch small layers, and `darner verify` would name the store as
+/// their source.
 #[tokio::test]
 async fn a_check_requests_whole_blobs_as_ranges() {
     let (registry, dir) = (PullFixture::start(), output());

@@ -1,7 +1,8 @@
 //! Finds out whether a mirror's pod lacks the directories of its node's containerd.
 //!
-//! k3s, RKE2 and k0s keep containerd in directories of their own. The chart mounts those only if Helm has seen such a node, or
-//! if the values name the distribution. So a node may join later, or Argo CD may render the chart, without them.
+//! k3s, RKE2 and k0s keep containerd in directories of their own. The chart mounts those only if
+//! Helm has seen such a node, or if the values name the distribution. So a node may join later, or
+//! Argo CD may render the chart, without them.
 
 use std::path::Path;
 
@@ -12,8 +13,8 @@ const DISTRIBUTIONS: [&str; 3] = ["k0s", "k3s", "rke2"];
 /// The name of the mount for a path in `mirror.containerd.root`.
 const CUSTOM: &str = "custom";
 
-/// The warning for a node whose runtime is not mounted. `content` is the link to the chosen containerd's content store, beside
-/// which the chart mounts each containerd under its name.
+/// The warning for a node whose runtime is not mounted. `content` is the link to the chosen
+/// containerd's content store, beside which the chart mounts each containerd under its name.
 pub(super) fn unmounted_runtime(node: &NodeStatus, content: &Path) -> Option<String> {
     let name = DISTRIBUTIONS
         .into_iter()

@@ -1,7 +1,9 @@
-//! Finds the images that a node has pulled since its mirror became ready, in the lists of its kubelet. Pure.
+//! Finds the images that a node has pulled since its mirror became ready, in the lists of its
+//! kubelet. Pure.
 //!
-//! A list has no times, and a pull that began before the mirror may end long after. So an image is dated by its manifest
-//! in containerd's content store, which a pull writes first. Without that store, the first minutes' images count as old.
+//! A list has no times, and a pull that began before the mirror may end long after. So an image is
+//! dated by its manifest in containerd's content store, which a pull writes first. Without that
+//! store, the first minutes' images count as old.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
@@ -16,7 +18,8 @@ const SIDECAR_TIME: Duration = Duration::from_secs(15);
 const MANIFEST_TIME: Duration = Duration::from_secs(120);
 /// How long a pull that began before the mirror is expected to go on.
 const PULL_TIME: Duration = Duration::from_secs(180);
-/// A kubelet lists only this many images, the largest ones. When one of them is removed, an old image takes its place.
+/// A kubelet lists only this many images, the largest ones. When one of them is removed, an old
+/// image takes its place.
 const FULL_LIST: usize = 50;
 
 #[derive(Debug)]
@@ -37,8 +40,8 @@ impl NewImages {
         }
     }
 
-    /// Takes the names of each listed image. Returns, for each registry with new images, the earliest time at which the last of
-    /// their pulls can have begun.
+    /// Takes the names of each listed image. Returns, for each registry with new images, the
+    /// earliest time at which the last of their pulls can have begun.
     pub(super) fn update(
         &mut self,
         images: &[Vec<String>],
@@ -64,7 +67,8 @@ impl NewImages {
     }
 }
 
-/// `None` for an image that was built or loaded on the node. It has no name with a digest, or one that the runtime made up.
+/// `None` for an image that was built or loaded on the node. It has no name with a digest, or one
+/// that the runtime made up.
 fn pulled(name: &str) -> Option<(RegistryName, Digest)> {
     let image = of_registry(name).filter(|_| !name.starts_with("docker.io/library/import-"))?;
     match image.reference {

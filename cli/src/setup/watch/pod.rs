@@ -1,4 +1,5 @@
-//! Gathers the evidence on a Kubernetes node: its runtime's settings, and the images that its kubelet lists.
+//! Gathers the evidence on a Kubernetes node: its runtime's settings, and the images that its
+//! kubelet lists.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

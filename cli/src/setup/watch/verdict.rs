@@ -1,7 +1,8 @@
 //! Decides whether a Kubernetes node's runtime uses its mirror. Pure.
 //!
-//! The runtime's settings give an early guess, where they can be read. What the node does overrules that guess both ways: a
-//! request of the runtime ends a warning about all registries, and an image that came without any request begins one.
+//! The runtime's settings give an early guess, where they can be read. What the node does overrules
+//! that guess both ways: a request of the runtime ends a warning about all registries, and an image
+//! that came without any request begins one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -21,11 +22,13 @@ pub(super) struct NodeEvidence {
     guess: Option<(NodeBypass, SystemTime)>,
     /// Whether the settings have ever looked right for registries without a directory of their own.
     was_right: bool,
-    /// For each registry with new images: the earliest time at which the last of their pulls can have begun.
+    /// For each registry with new images: the earliest time at which the last of their pulls can
+    /// have begun.
     pub(super) pulls: BTreeMap<RegistryName, SystemTime>,
     /// Registries of the node's images that the mirror does not serve.
     pub(super) unserved: BTreeSet<RegistryName>,
-    /// The warning if the pod lacks the directories of the node's runtime. No request of the runtime ends it.
+    /// The warning if the pod lacks the directories of the node's runtime. No request of the
+    /// runtime ends it.
     pub(super) unmounted: Option<String>,
     pub(super) advice: String,
 }
@@ -84,8 +87,8 @@ impl NodeEvidence {
         }
     }
 
-    /// The registries whose own `hosts.toml` lacks the mirror. No request says anything against that, and waiting would not change
-    /// it, so the startup taint ignores them.
+    /// The registries whose own `hosts.toml` lacks the mirror. No request says anything against
+    /// that, and waiting would not change it, so the startup taint ignores them.
     pub(super) fn own_files(&self, now: SystemTime) -> Option<String> {
         let (guess, since) = self.guess.as_ref()?;
         (guess.is_partial && now >= *since + SETTLING_TIME).then(|| guess.to_string())

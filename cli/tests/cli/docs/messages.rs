@@ -1,8 +1,9 @@
 //! Checks that the messages which pages quote exist in the program's source.
 //!
-//! A quote is a code span, or a line of a code block without a language. Only its runs of plain words are compared, since
-//! numbers, names, `…` and CAPITALS stand for values. `foreign.txt` lists what is not Darner's. A `console` block is real
-//! output with its values filled in, so its phrases may be joined from several strings.
+//! A quote is a code span, or a line of a code block without a language. Only its runs of plain
+//! words are compared, since numbers, names, `…` and CAPITALS stand for values. `foreign.txt` lists
+//! what is not Darner's. A `console` block is real output with its values filled in, so its phrases
+//! may be joined from several strings.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +22,8 @@ const PRODUCT: [&str; 7] = [
     "service",
 ];
 
-/// Code without comments and tests, which may repeat an outdated message, and with continued strings joined.
+/// Code without comments and tests, which may repeat an outdated message, and with continued
+/// strings joined.
 fn shipped_code(file: &str) -> String {
     let code = file.split("\nmod tests {").next().unwrap();
     let lines = code.lines().map(str::trim_start);
@@ -42,7 +44,8 @@ fn source() -> String {
         .collect()
 }
 
-/// Each quote, with the fewest words that make a phrase. Whole lines of output also have pairs of a label and a value.
+/// Each quote, with the fewest words that make a phrase. Whole lines of output also have pairs of a
+/// label and a value.
 fn quotes(page: &str) -> Vec<(String, usize)> {
     let prose = page.split("```").step_by(2);
     let spans = prose.flat_map(|prose| prose.split('`').skip(1).step_by(2));
@@ -65,7 +68,8 @@ fn console_output(page: &str) -> Vec<(String, usize)> {
     output.map(|line| (line.trim().to_owned(), 3)).collect()
 }
 
-/// Whether `source` has `phrase` after one of `starts`: whole, or cut where a string ends or has a placeholder.
+/// Whether `source` has `phrase` after one of `starts`: whole, or cut where a string ends or has a
+/// placeholder.
 fn is_joined_from(source: &str, starts: &[&str], phrase: &str) -> bool {
     let has = |part: &str, end: &str| {
         let mut starts = starts.iter();

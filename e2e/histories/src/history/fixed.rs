@@ -1,4 +1,5 @@
-//! Histories of one situation each. Most have found a fault. Unlike a seed's, they stay the same when episodes are added. Pure.
+//! Histories of one situation each. Most have found a fault. Unlike a seed's, they stay the same
+//! when episodes are added. Pure.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use crate::model::{HOUR, RENEWED_WITHIN};
 
 const CROWD: usize = 3 * MAX_FOUND;
 
-/// More nodes than a scheduler names pull a tag within seconds, and only one pulls it after it has moved. A round of renewals
-/// then costs no more than in a small cluster.
+/// More nodes than a scheduler names pull a tag within seconds, and only one pulls it after it has
+/// moved. A round of renewals then costs no more than in a small cluster.
 pub(crate) fn crowded(access: Access) -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
     let old = drawing.push_as(access, None, None);
@@ -42,7 +43,8 @@ pub(crate) fn without_challenge(topology: Topology) -> History {
     drawing.into_history()
 }
 
-/// While a public registry refuses everyone, a node that is cut off asks it for an image that only another node holds.
+/// While a public registry refuses everyone, a node that is cut off asks it for an image that only
+/// another node holds.
 pub(crate) fn refused_while_cut_off() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
     // In this order, the lone node's client pulls the holder's image anonymously.
@@ -62,7 +64,8 @@ pub(crate) fn refused_while_cut_off() -> History {
     drawing.into_history()
 }
 
-/// Without its database, a registry refuses an image while its only holder is cut off and the seed has lost its store.
+/// Without its database, a registry refuses an image while its only holder is cut off and the seed
+/// has lost its store.
 pub(crate) fn refused_without_holder() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::OneSeed, Opening::Nowhere);
     // Of two nodes, one has a client that pulls the holder's image anonymously.
@@ -102,7 +105,8 @@ pub(crate) fn beside_paused_seed() -> History {
     drawing.into_history()
 }
 
-/// Without seeds, a node pulls a tag while it cannot reach the other mirrors, and no scheduler notices that.
+/// Without seeds, a node pulls a tag while it cannot reach the other mirrors, and no scheduler
+/// notices that.
 pub(crate) fn after_short_partition() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let image = drawing.push_to_new_repository(Some(HUB), None);
@@ -119,7 +123,8 @@ pub(crate) fn after_short_partition() -> History {
     drawing.into_history()
 }
 
-/// A holder of listed images loses its route. The registry works, and has told another node that one tag and one image are deleted.
+/// A holder of listed images loses its route. The registry works, and has told another node that
+/// one tag and one image are deleted.
 pub(crate) fn deleted_beside_lost_route() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
     let [holder, witness] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd));
@@ -157,7 +162,8 @@ pub(crate) fn deleted_at_slow_registry(topology: Topology) -> History {
     drawing.into_history()
 }
 
-/// A tag has moved, and the registry's challenge, token and manifest take more than 25 seconds together.
+/// A tag has moved, and the registry's challenge, token and manifest take more than 25 seconds
+/// together.
 pub(crate) fn moved_at_slow_registry() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let node = drawing.join(RuntimeKind::Containerd);
@@ -172,7 +178,8 @@ pub(crate) fn moved_at_slow_registry() -> History {
     drawing.into_history()
 }
 
-/// A mirror loses its route right after a pull, and its runtime then pulls a tag that a liar withholds. No node holds the layers.
+/// A mirror loses its route right after a pull, and its runtime then pulls a tag that a liar
+/// withholds. No node holds the layers.
 pub(crate) fn new_image_after_lost_route() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let [node, ..] = [(); 3].map(|()| drawing.join(RuntimeKind::Containerd));
@@ -188,7 +195,8 @@ pub(crate) fn new_image_after_lost_route() -> History {
     drawing.into_history()
 }
 
-/// A gateway responds with 404 to everything. Its first 404, for a held private image, comes so soon that it counts as the registry's.
+/// A gateway responds with 404 to everything. Its first 404, for a held private image, comes so
+/// soon that it counts as the registry's.
 pub(crate) fn refused_before_gateway_fails() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let holder = drawing.join(RuntimeKind::Containerd);
@@ -203,7 +211,8 @@ pub(crate) fn refused_before_gateway_fails() -> History {
     drawing.into_history()
 }
 
-/// The only holder of a listed image lacks CPU time, so its probe of a hanging registry ends after a new node's.
+/// The only holder of a listed image lacks CPU time, so its probe of a hanging registry ends after
+/// a new node's.
 pub(crate) fn beside_slow_holder(outage: OutageKind, stall: Duration) -> History {
     let mut drawing = AgingDrawing::new(0, Topology::TwoSeeds, Opening::Everywhere);
     let holder = drawing.join(RuntimeKind::Containerd);
@@ -218,8 +227,8 @@ pub(crate) fn beside_slow_holder(outage: OutageKind, stall: Duration) -> History
     drawing.into_history()
 }
 
-/// Runtimes pull a moved tag past mirrors without a route. Days later, a client requests the previous image by digest, in an outage
-/// that is covered for a day.
+/// Runtimes pull a moved tag past mirrors without a route. Days later, a client requests the
+/// previous image by digest, in an outage that is covered for a day.
 pub(crate) fn previous_image_after_direct_pull() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let holder = drawing.join(RuntimeKind::Containerd);
@@ -295,7 +304,8 @@ pub(crate) fn release_past_stopped_mirror(access: Access) -> History {
     drawing.into_history()
 }
 
-/// The registry fails for the holder of a tag alone, and tells its runtime that the tag is deleted. No seed would know of that.
+/// The registry fails for the holder of a tag alone, and tells its runtime that the tag is deleted.
+/// No seed would know of that.
 pub(crate) fn deleted_while_failing_for_holder(fault: RouteFault) -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let [holder, _] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd));
@@ -308,7 +318,8 @@ pub(crate) fn deleted_while_failing_for_holder(fault: RouteFault) -> History {
     drawing.into_history()
 }
 
-/// A mirror's cache hangs, and its runtime pulls a moved tag. The other mirror resolves the manifests, and no node holds the layers.
+/// A mirror's cache hangs, and its runtime pulls a moved tag. The other mirror resolves the
+/// manifests, and no node holds the layers.
 pub(crate) fn moved_behind_hanging_cache() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Nowhere);
     let [node, _] = [(); 2].map(|()| drawing.join(RuntimeKind::Containerd));
@@ -324,7 +335,8 @@ pub(crate) fn moved_behind_hanging_cache() -> History {
     drawing.into_history()
 }
 
-/// The registry refuses the mirrors' addresses, and a runtime pulls a listed tag that has moved. An outage follows.
+/// The registry refuses the mirrors' addresses, and a runtime pulls a listed tag that has moved. An
+/// outage follows.
 pub(crate) fn moved_while_mirrors_are_refused() -> History {
     let mut drawing = AgingDrawing::new(0, Topology::WithoutSeeds, Opening::Everywhere);
     let node = drawing.join(RuntimeKind::Containerd);

@@ -1,4 +1,5 @@
-//! TCP in memory. Bytes arrive in order and are never lost. A partition holds them back, as retransmissions would.
+//! TCP in memory. Bytes arrive in order and are never lost. A partition holds them back, as
+//! retransmissions would.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::future::{pending, poll_fn};
@@ -14,7 +15,8 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A container runtime reaches the mirror on its own node over loopback, which no partition affects.
+/// A container runtime reaches the mirror on its own node over loopback, which no partition
+/// affects.
 pub(super) const CLIENTS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Clones share it.

@@ -1,5 +1,5 @@
-//! A client of the image service of Kubernetes' container runtime interface (`runtime.v1`): the messages and fields that
-//! the tests use, by their published numbers.
+//! A client of the image service of Kubernetes' container runtime interface (`runtime.v1`): the
+//! messages and fields that the tests use, by their published numbers.
 
 use anyhow::{Context as _, Result};
 use prost::Message;

@@ -14,8 +14,8 @@ use crate::machine;
 const VERSION: u32 = 1;
 /// Large files, so that runtimes spend little time on unpacking.
 const FILE: usize = 1 << 20;
-/// The first [`NOISE`] bytes of each block of this size are random and the rest are zero, so that the layers compress
-/// about as well as real ones.
+/// The first [`NOISE`] bytes of each block of this size are random and the rest are zero, so that
+/// the layers compress about as well as real ones.
 const BLOCK: usize = 10 << 10;
 const NOISE: usize = 4 << 10;
 const TAR_BLOCK: usize = 512;
@@ -57,8 +57,8 @@ impl GeneratedLayer {
         Self::of([&tar_entry(&name, &content)[..], &TAR_END].concat())
     }
 
-    /// An archive of `size` bytes of files that depend on `number`, compressed to two fifths. They follow one more file, unless
-    /// `added` is empty.
+    /// An archive of `size` bytes of files that depend on `number`, compressed to two fifths. They
+    /// follow one more file, unless `added` is empty.
     pub(super) fn files(number: u64, size: u64, added: &str) -> Result<Self> {
         let name = format!("layer-{VERSION}-{number}-{size}-{added}");
         let (directory, _lock) = machine::cache_directory(&name)?;

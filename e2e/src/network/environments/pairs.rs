@@ -1,7 +1,8 @@
 //! Chooses few environments in which every two values meet.
 //!
-//! Some values hide others: the kind of login does not matter where no side reaches the registry. So a pair counts in such an
-//! environment only if it occurs in no other. And the sides that reach the registry are one more axis.
+//! Some values hide others: the kind of login does not matter where no side reaches the registry.
+//! So a pair counts in such an environment only if it occurs in no other. And the sides that reach
+//! the registry are one more axis.
 
 use super::{Environment, Firewall, LoginKind, NodeFiles, RegistryKind, Sides};
 
@@ -9,7 +10,8 @@ const AXES: usize = 10;
 const MAX_VALUES: usize = 5;
 const SLOTS: usize = AXES * MAX_VALUES;
 
-/// The environments that cover all pairs together with `given`. The result is the same in every run.
+/// The environments that cover all pairs together with `given`. The result is the same in every
+/// run.
 pub fn completing(given: &[Environment]) -> Vec<Environment> {
     let (mut is_covered, mut chosen) = (vec![false; SLOTS * SLOTS], Vec::new());
     for hides in [false, true] {

@@ -1,5 +1,5 @@
-//! The registry of an environment, its token service and the company's cache: one mock behind TLS, which tells them apart by
-//! the `Host` header.
+//! The registry of an environment, its token service and the company's cache: one mock behind TLS,
+//! which tells them apart by the `Host` header.
 
 use std::collections::HashMap;
 use std::sync::Arc;

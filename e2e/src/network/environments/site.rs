@@ -1,4 +1,5 @@
-//! Builds an environment in a network namespace that nothing leads out of. Darner is installed as the chart installs it.
+//! Builds an environment in a network namespace that nothing leads out of. Darner is installed as
+//! the chart installs it.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -22,7 +23,8 @@ use crate::scene::{self, Scene};
 
 const CACHE_ADDRESS: &str = "10.9.0.2";
 const CERTS: &str = "/etc/containerd/certs.d";
-/// Arguments: the addresses of the servers. A dropped connection fails after seven seconds, where containerd would wait thirty.
+/// Arguments: the addresses of the servers. A dropped connection fails after seven seconds, where
+/// containerd would wait thirty.
 const NETWORK: &str = r#"
     ip link set lo up
     for address; do ip address add "$address" dev lo; done

@@ -66,7 +66,8 @@ impl HubState {
             .cloned()
     }
 
-    /// Tells a client of Xet where the chunks of a file are. Its first range covers all of a test's file.
+    /// Tells a client of Xet where the chunks of a file are. Its first range covers all of a test's
+    /// file.
     fn reconstruction(&self, file: &MockFile, head: &Parts) -> Response {
         let range = head.headers.get(header::RANGE);
         if range.is_some_and(|range| !range.as_bytes().starts_with(b"bytes=0-")) {

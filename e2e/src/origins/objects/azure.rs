@@ -162,7 +162,8 @@ fn signed_fields(request: &StorageRequest) -> String {
     [values("sp st se"), name, values(key), values(&rest)].join("\n")
 }
 
-/// The kind of resource that a request needs a signature for, and the parameter with the signed time of its version.
+/// The kind of resource that a request needs a signature for, and the parameter with the signed
+/// time of its version.
 fn resource(request: &StorageRequest) -> (&'static str, &'static str) {
     if request.query.contains_key("snapshot") {
         ("bs", "snapshot")

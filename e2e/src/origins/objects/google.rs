@@ -70,7 +70,8 @@ impl Google {
         public.verify(text.as_bytes(), signature).is_ok()
     }
 
-    /// Whether the token is a JWT that the account signed itself, as clients do instead of requesting one.
+    /// Whether the token is a JWT that the account signed itself, as clients do instead of
+    /// requesting one.
     fn is_self_signed(&self, token: &str) -> Option<bool> {
         let (text, signature) = token.rsplit_once('.')?;
         let (_, claims) = text.split_once('.')?;

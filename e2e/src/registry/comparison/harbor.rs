@@ -1,10 +1,11 @@
-//! The responses in which Harbor differs from other registries with tokens, for [`AuthScheme::Harbor`]. Pure.
+//! The responses in which Harbor differs from other registries with tokens, for
+//! [`AuthScheme::Harbor`]. Pure.
 //!
-//! The rules come from Harbor's source, below `src`: `core/service/token`, `server/registry/manifest.go`, and `security` and
-//! `v2auth` in `server/middleware`.
+//! The rules come from Harbor's source, below `src`: `core/service/token`,
+//! `server/registry/manifest.go`, and `security` and `v2auth` in `server/middleware`.
 //!
-//! Two things differ from Harbor. Access belongs to a repository instead of its project. A token loses its access when its
-//! account does, whereas Harbor accepts the token until it expires.
+//! Two things differ from Harbor. Access belongs to a repository instead of its project. A token
+//! loses its access when its account does, whereas Harbor accepts the token until it expires.
 //!
 //! [`AuthScheme::Harbor`]: super::state::AuthScheme::Harbor
 
@@ -14,7 +15,8 @@ use http::Method;
 use super::registry::RegistryLogEntry;
 use super::state::{RegistryRefusal, RegistryState, Requester, owner};
 
-/// Harbor treats a client whose credentials it cannot verify as anonymous, both in its token service and below `/v2/`.
+/// Harbor treats a client whose credentials it cannot verify as anonymous, both in its token
+/// service and below `/v2/`.
 pub(super) const UNVERIFIED: Requester = Requester::AnonymousToken;
 
 pub(super) fn is_authenticated(requester: Requester) -> bool {
@@ -31,7 +33,8 @@ pub(super) fn token_refusal(method: &Method, entry: &RegistryLogEntry) -> Option
     is_failed_login.then(|| MockResponse::new(401, ""))
 }
 
-/// The challenge for a request with an `Authorization` header. Only a request without one is sent to the token service.
+/// The challenge for a request with an `Authorization` header. Only a request without one is sent
+/// to the token service.
 pub(super) fn challenge(state: &RegistryState, repository: &str) -> &'static str {
     let mut projects = state.repositories.keys().map(|name| owner(name));
     if repository.is_empty() || projects.any(|project| project == owner(repository)) {

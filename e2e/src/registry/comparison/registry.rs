@@ -24,7 +24,8 @@ use super::state::{AuthScheme, ContentRequest, RegistryOutage, RegistryState, Re
 
 /// The accounts of every simulated registry.
 pub const ACCOUNTS: [&str; 3] = ["alice", "bob", "carol"];
-/// Names the sender of a request. Without it the first path element does, which is another for each node.
+/// Names the sender of a request. Without it the first path element does, which is another for each
+/// node.
 pub(super) const SENDER: &str = "x-test-sender";
 
 pub fn password(account: &str) -> String {
@@ -48,7 +49,8 @@ pub struct BlobDelivery {
     pub bytes_per_second: Option<u64>,
     /// Answers each sender's first `GET` of a layer with 429.
     pub throttles_once: bool,
-    /// Reads up to the offset of a range at this rate before it responds, as Nexus does on S3. Those bytes count as sent.
+    /// Reads up to the offset of a range at this rate before it responds, as Nexus does on S3.
+    /// Those bytes count as sent.
     pub skips_per_second: Option<u64>,
 }
 
@@ -185,7 +187,8 @@ impl SimulatedRegistry {
         self.shared.blob_bytes.load(Ordering::Relaxed) as f64 / size as f64
     }
 
-    /// Waits until no request and no byte was added for `pause`, so that a count includes what nodes do in the background.
+    /// Waits until no request and no byte was added for `pause`, so that a count includes what
+    /// nodes do in the background.
     pub async fn quiet(&self, pause: Duration) {
         let bytes = &self.shared.blob_bytes;
         let progress = || (self.request_count(), bytes.load(Ordering::Relaxed));

@@ -1,5 +1,6 @@
-//! A client that sends the requests of a container runtime: first without credentials, then as the challenge demands, and
-//! after an error to the next host. Its retries are those of containerd 1.6 and 1.7 (`remotes/docker`).
+//! A client that sends the requests of a container runtime: first without credentials, then as the
+//! challenge demands, and after an error to the next host. Its retries are those of containerd 1.6
+//! and 1.7 (`remotes/docker`).
 
 use std::fmt;
 
@@ -25,7 +26,8 @@ const TRIES: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuntimeStyle {
-    /// Resolves the name by `HEAD`. Then starts again without credentials, so the first `GET` gets a challenge of its own.
+    /// Resolves the name by `HEAD`. Then starts again without credentials, so the first `GET` gets
+    /// a challenge of its own.
     Containerd,
     /// The same with one credential for the whole pull, as Docker does.
     KeepsCredential,
@@ -369,7 +371,8 @@ impl SimulatedRuntime {
         Ok(Ok(format!("Bearer {token}")))
     }
 
-    /// containerd first posts its password, as in OAuth 2. None if the runtime uses `GET` instead, or falls back to it.
+    /// containerd first posts its password, as in OAuth 2. None if the runtime uses `GET` instead,
+    /// or falls back to it.
     async fn post_for_token(&self, realm: &str, fields: &str) -> Result<Option<reqwest::Response>> {
         let (Some(account), RuntimeStyle::Containerd) = (self.account, self.style) else {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! What a simulated registry holds, and what it answers to each client. Pure: a request changes nothing, so a direct pull
-//! and a pull through Darner meet the same registry.
+//! What a simulated registry holds, and what it answers to each client. Pure: a request changes
+//! nothing, so a direct pull and a pull through Darner meet the same registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +20,8 @@ pub enum AuthScheme {
     #[default]
     Tokens,
     Passwords,
-    /// Tokens or passwords, with Harbor's responses. Needs the defaults of `challenges_all` and `denial`.
+    /// Tokens or passwords, with Harbor's responses. Needs the defaults of `challenges_all` and
+    /// `denial`.
     Harbor,
 }
 
@@ -229,7 +230,8 @@ impl SimulatedRepository {
 #[derive(Debug, Clone)]
 pub struct RegistryState {
     pub scheme: AuthScheme,
-    /// Public repositories need a credential too: with tokens an anonymous one, with passwords any account.
+    /// Public repositories need a credential too: with tokens an anonymous one, with passwords any
+    /// account.
     pub challenges_all: bool,
     /// The status for a valid credential without access: 401, 403 or 404.
     pub denial: u16,
@@ -284,7 +286,8 @@ impl RegistryState {
         repository.main.push(tag, image);
     }
 
-    /// Whether a request without a credential gets a challenge. Otherwise a runtime never sends its own.
+    /// Whether a request without a credential gets a challenge. Otherwise a runtime never sends its
+    /// own.
     pub fn challenges(&self, repository: &str) -> bool {
         let is_public = self.repositories.get(repository).map(|one| one.is_public);
         self.scheme != AuthScheme::None && (self.challenges_all || is_public != Some(true))
@@ -309,7 +312,8 @@ impl RegistryState {
         }
     }
 
-    /// Whether anonymous clients get this digest by a `GET` of `wanted`, apart from quotas and outages.
+    /// Whether anonymous clients get this digest by a `GET` of `wanted`, apart from quotas and
+    /// outages.
     pub fn is_public(&self, repository: &str, wanted: &Wanted, digest: Digest) -> bool {
         let request = ContentRequest::new(Method::GET, repository, wanted.clone());
         let verdict = self.verdict(self.requester(None, repository), &request);

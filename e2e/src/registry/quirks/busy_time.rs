@@ -1,4 +1,5 @@
-//! Tells a slow machine from a wait: a process that waits for a timer sleeps, and one that lacks a processor is runnable.
+//! Tells a slow machine from a wait: a process that waits for a timer sleeps, and one that lacks a
+//! processor is runnable.
 
 use std::fs;
 use std::pin::pin;
@@ -8,8 +9,8 @@ use tokio::time::Instant;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs `work`, and also returns for how long any of `processes` needed a processor or the disk meanwhile. The delay of a
-/// late sample counts too, since the test's own servers are then as late.
+/// Runs `work`, and also returns for how long any of `processes` needed a processor or the disk
+/// meanwhile. The delay of a late sample counts too, since the test's own servers are then as late.
 pub async fn with_busy_time<T>(processes: &[u32], work: impl Future<Output = T>) -> (T, Duration) {
     let started = Instant::now();
     let mut work = pin!(work);

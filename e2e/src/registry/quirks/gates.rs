@@ -83,7 +83,8 @@ pub(super) fn account_token(request: &QuirkRequest) -> Option<MockResponse> {
         .then(|| MockResponse::typed(200, "application/json", token))
 }
 
-/// The normal answer of a private registry. The quirk sees the account's token as one that it accepts.
+/// The normal answer of a private registry. The quirk sees the account's token as one that it
+/// accepts.
 pub(super) fn guard(
     quirk: &Quirk,
     request: &mut QuirkRequest,

@@ -200,9 +200,9 @@ fn ranges_some(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     normal
 }
 
-/// Some of the hosts behind one name answer a range with the whole blob (Docker Hub's CDNs, caches before Harbor).
-/// `ignores` gets the number of earlier requests for ranges of this blob. The first response is cut, so that later ones
-/// arrive while earlier pieces are missing.
+/// Some of the hosts behind one name answer a range with the whole blob (Docker Hub's CDNs, caches
+/// before Harbor). `ignores` gets the number of earlier requests for ranges of this blob. The first
+/// response is cut, so that later ones arrive while earlier pieces are missing.
 fn ranges_ignored(
     request: &QuirkRequest,
     normal: MockResponse,

@@ -1,7 +1,7 @@
 //! The second axis of the matrix: the network between a node and the registry.
 //!
-//! Each of [`NETWORKS`] is a network namespace with name servers, addresses and a firewall of its own. The registry is
-//! behind TLS there, under the name [`HOST`].
+//! Each of [`NETWORKS`] is a network namespace with name servers, addresses and a firewall of its
+//! own. The registry is behind TLS there, under the name [`HOST`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -157,7 +157,8 @@ impl QuirkyNetwork {
         })
     }
 
-    /// A process in the network, for [`crate::network::netns::within`] and [`crate::clients::system::System::of_process`].
+    /// A process in the network, for [`crate::network::netns::within`] and
+    /// [`crate::clients::system::System::of_process`].
     pub fn process(&self) -> u32 {
         self.holder.id()
     }
@@ -167,8 +168,8 @@ impl QuirkyNetwork {
         &self.authority
     }
 
-    /// Runs the name servers, and passes connections to [`PORT`] on to `registry`, until the result is dropped. The
-    /// caller is within the network.
+    /// Runs the name servers, and passes connections to [`PORT`] on to `registry`, until the result
+    /// is dropped. The caller is within the network.
     pub async fn serve(&self, registry: SocketAddr) -> Result<JoinSet<Result<()>>> {
         let addresses = self.quirk.addresses.iter().map(|address| address.parse());
         let addresses = addresses.collect::<Result<Vec<IpAddr>, _>>()?;
@@ -212,7 +213,8 @@ pub(crate) async fn forward(
     Ok(())
 }
 
-/// Answers a DNS query for any name with those of `addresses` that have its type (RFC 1035, section 4.1).
+/// Answers a DNS query for any name with those of `addresses` that have its type (RFC 1035, section
+/// 4.1).
 fn name_answer(query: &[u8], addresses: &[IpAddr]) -> Option<Vec<u8>> {
     const HEADER: usize = 12;
     let name_end = HEADER + query.get(HEADER..)?.iter().position(|byte| *byte == 0)?;

@@ -1,6 +1,8 @@
-//! Compares the time of a pull through a mirror with that of the direct pull, for every axis of the matrix.
+//! Compares the time of a pull through a mirror with that of the direct pull, for every axis of the
+//! matrix.
 //!
-//! [`PullTimes`] bounds the wall time, with a margin for a busy machine. [`RecordedWaits`] finds the waits that fit into that margin.
+//! [`PullTimes`] bounds the wall time, with a margin for a busy machine. [`RecordedWaits`] finds
+//! the waits that fit into that margin.
 
 use std::time::Duration;
 
@@ -26,8 +28,9 @@ pub struct PullTimes {
 }
 
 impl PullTimes {
-    /// Fails if the pull through the mirror took more than 1.5 times as long as the direct one, plus a margin.
-    /// `excused` is the time that nodes need to notice a fault which the direct pull does not meet, or were busy.
+    /// Fails if the pull through the mirror took more than 1.5 times as long as the direct one,
+    /// plus a margin. `excused` is the time that nodes need to notice a fault which the direct pull
+    /// does not meet, or were busy.
     #[track_caller]
     pub fn check(self, excused: Duration) -> Result<()> {
         let Self { direct, mirrored } = self;
@@ -72,7 +75,8 @@ impl RecordedWaits {
         self
     }
 
-    /// Fails if a mirror has kept its client waiting for longer than `needed`, while all nodes were idle.
+    /// Fails if a mirror has kept its client waiting for longer than `needed`, while all nodes were
+    /// idle.
     pub fn check(&self, needed: Duration) -> Result<()> {
         let busy = self.busy;
         for (node, records) in &self.records {

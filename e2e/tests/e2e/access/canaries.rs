@@ -1,5 +1,6 @@
-//! Plants a distinct secret in every input of a process: settings, the files they name, environment, requests and
-//! registry responses. None may appear in logs at any level, metrics, written files or responses.
+//! Plants a distinct secret in every input of a process: settings, the files they name,
+//! environment, requests and registry responses. None may appear in logs at any level, metrics,
+//! written files or responses.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Certificates in a cluster of separate processes: admission, rejection, and rotation of authorities and certificates.
+//! Certificates in a cluster of separate processes: admission, rejection, and rotation of
+//! authorities and certificates.
 
 use std::time::Duration;
 
@@ -86,7 +87,8 @@ fn every_port_requires_a_certificate_and_roles_are_enforced() {
         let manager = Port::of(&cluster.manager, "manager")?;
         for port in ports(&cluster)? {
             let open = is_open_without_certificate(&port).await?;
-            // Only the manager's port accepts a connection without a certificate, and only for joining.
+            // Only the manager's port accepts a connection without a certificate, and only for
+            // joining.
             ensure!(open == (port.address == manager.address), "{}", port.name);
             ensure!(!is_open_in_plain_text(&port).await?, "{}", port.name);
         }
@@ -312,7 +314,8 @@ fn rotating_the_authority_fails_no_pull() {
             Ok(())
         };
         interrupted_pull::pull_while(&clients, image, rotate).await?;
-        // The new authority signs this mirror's certificate, while the other nodes keep theirs from the old one.
+        // The new authority signs this mirror's certificate, while the other nodes keep theirs from
+        // the old one.
         let late = join_mirror(scene, &upstream, &cluster.manager, "late").await?;
         upstream.throttle(None);
         TestClient::new(&late, NAME)?.pull(image).await?;
@@ -365,7 +368,8 @@ fn a_token_is_limited_to_its_uses_and_its_role() {
             "{}00000000",
             token.trim().get(..token.trim().len() - 8).unwrap_or("")
         );
-        // Status 2 means that a restart would not help, as with a file that holds no suitable token.
+        // Status 2 means that a restart would not help, as with a file that holds no suitable
+        // token.
         for (name, token, subcommand, status, expected_error) in [
             ("wrong", wrong.as_str(), "scheduler", 1, "not know this"),
             ("role", token.as_str(), "mirror", 2, "for a scheduler"),

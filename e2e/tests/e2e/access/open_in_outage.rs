@@ -222,7 +222,8 @@ fn a_listed_image_opens_only_while_the_registry_is_down_for_everyone() {
     });
 }
 
-/// A node reuses the verdict "down" for a second, and a refused manifest saves the requests for its layers.
+/// A node reuses the verdict "down" for a second, and a refused manifest saves the requests for its
+/// layers.
 #[test]
 fn a_layer_is_closed_as_soon_as_the_registry_refuses_its_manifest_again() {
     scene::run("open_in_outage_end", async |scene| {
@@ -571,7 +572,8 @@ fn a_pull_in_an_outage_repeats_no_request_for_its_layers() {
                 .iter()
                 .filter(|it| it.path.ends_with(&path))
                 .count();
-            // The owner and the node each send a `HEAD` and the `GET` that replaces it, and the client's login one request.
+            // The owner and the node each send a `HEAD` and the `GET` that replaces it, and the
+            // client's login one request.
             ensure!((1..=5).contains(&count), "{count} requests for {path}");
         }
         Ok(())

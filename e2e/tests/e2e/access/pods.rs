@@ -1,5 +1,5 @@
-//! `[pods] listen` serves public images of named registries, and nothing else. Each test also shows that the runtime's listener of the same
-//! mirror serves what pods are refused.
+//! `[pods] listen` serves public images of named registries, and nothing else. Each test also shows
+//! that the runtime's listener of the same mirror serves what pods are refused.
 
 use std::process::Command;
 

@@ -78,8 +78,8 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
         }
         check_hidden_from_peers(&up, &image).await?;
 
-        // While upstream is down, a client with a grant is served. A client without one is asked for a password and
-        // then sent upstream.
+        // While upstream is down, a client with a grant is served. A client without one is asked
+        // for a password and then sent upstream.
         upstream.off();
         alice
             .pull_by_digest(&image)
@@ -97,12 +97,14 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
     });
 }
 
-/// The piece port serves neither cached private content nor content that the operator's credentials could read.
+/// The piece port serves neither cached private content nor content that the operator's credentials
+/// could read.
 async fn check_hidden_from_peers(up: &Darner, image: &TestImage) -> Result<()> {
     check_peers_get(404, up, image).await
 }
 
-/// Checks the status with which the piece port answers for the availability and the first piece of each blob.
+/// Checks the status with which the piece port answers for the availability and the first piece of
+/// each blob.
 async fn check_peers_get(status: u16, up: &Darner, image: &TestImage) -> Result<()> {
     for blob in &image.blobs {
         let (digest, size) = (&blob.digest, blob.size);

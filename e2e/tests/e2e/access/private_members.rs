@@ -1,4 +1,5 @@
-//! A hostile member that knows the names, digests and tasks of a private image, but has no access at the registry.
+//! A hostile member that knows the names, digests and tasks of a private image, but has no access
+//! at the registry.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Private blobs travel through the swarm: each leaves the registry once, and no credential leaves its node.
+//! Private blobs travel through the swarm: each leaves the registry once, and no credential leaves
+//! its node.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Private content while its registry is down: a recent grant lasts an hour for digests, and other clients cannot even learn
-//! whether the content is cached.
+//! Private content while its registry is down: a recent grant lasts an hour for digests, and other
+//! clients cannot even learn whether the content is cached.
 
 use std::time::Duration;
 
@@ -56,8 +56,8 @@ fn path_of(image: &TestImage) -> String {
     format!("{}/manifests/{}", image.repository, image.tag)
 }
 
-/// The status, the headers and the error's code. The text names the cause, which is a timeout on a busy machine. The simulated
-/// histories compare that too.
+/// The status, the headers and the error's code. The text names the cause, which is a timeout on a
+/// busy machine. The simulated histories compare that too.
 async fn refusal(client: &TestClient, method: &Method, path: &str) -> Result<String> {
     let response = client.request(method.clone(), path).send().await?;
     let status = response.status();
@@ -99,7 +99,8 @@ async fn check_reveals_nothing(held: &TestImage, strangers: &[TestClient]) -> Re
                 ];
                 checks.push(async move {
                     let ask = |at: usize| refusal(stranger, &method, &paths[at]);
-                    // The challenges that follow a runtime's `HEAD` end after ten seconds, perhaps between two of these requests.
+                    // The challenges that follow a runtime's `HEAD` end after ten seconds, perhaps
+                    // between two of these requests.
                     let before = ask(1).await?;
                     let responses = try_join_all([0, 2, 3].map(ask)).await?;
                     let cached = &responses[0];
@@ -108,7 +109,8 @@ async fn check_reveals_nothing(held: &TestImage, strangers: &[TestClient]) -> Re
                     let is_refused = ["503 ", "404 ", "401 "]
                         .iter()
                         .any(|status| cached.starts_with(status));
-                    // The mirror repeats the challenge of any repository that a client has asked for.
+                    // The mirror repeats the challenge of any repository that a client has asked
+                    // for.
                     let is_same_elsewhere =
                         cached.contains("Bearer realm") || responses.iter().all(|it| it == cached);
                     ensure!(
@@ -127,7 +129,8 @@ fn tag_path(tag: &str) -> String {
     format!("manifests/{tag}")
 }
 
-/// Checks that a client with a grant gets the whole image by digest. Another node may have seen the tag move, so that fails.
+/// Checks that a client with a grant gets the whole image by digest. Another node may have seen the
+/// tag move, so that fails.
 async fn check_served(client: &TestClient, image: &TestImage) -> Result<()> {
     let response = client.get(&path_of(image)).await?;
     ensure!(
@@ -384,7 +387,8 @@ mod timed {
             check_time(started.elapsed(), Duration::from_secs(5))?;
             let started = Instant::now();
             check_reveals_nothing(&image, std::slice::from_ref(&stranger)).await?;
-            // `first_byte_timeout` is ten seconds, and another wait for the registry would add five.
+            // `first_byte_timeout` is ten seconds, and another wait for the registry would add
+            // five.
             check_time(started.elapsed(), Duration::from_secs(14))?;
             Ok(())
         });

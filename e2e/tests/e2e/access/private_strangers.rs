@@ -1,5 +1,6 @@
-//! A client never gets a byte from a node that it cannot get directly. The node has credentials of its own and holds
-//! the content; the client tries every front end, with every quirk of the registry and every name of a model.
+//! A client never gets a byte from a node that it cannot get directly. The node has credentials of
+//! its own and holds the content; the client tries every front end, with every quirk of the
+//! registry and every name of a model.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -142,7 +143,8 @@ fn a_stranger_gets_nothing_of_a_private_image() {
             .await?;
         ensure!(ways.len() == 11, "{ways:?}");
 
-        // The node learns that each repository is public and has the first image, and reads one of its layers.
+        // The node learns that each repository is public and has the first image, and reads one of
+        // its layers.
         let (mut known, mut held) = (Vec::new(), Vec::new());
         let pulls = registries.iter().map(async |registry| {
             let (client, image) = (

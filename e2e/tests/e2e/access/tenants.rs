@@ -1,5 +1,5 @@
-//! Two tenants of one registry behind a token server: neither can read the other's content, and access revoked upstream
-//! ends in the mirror too.
+//! Two tenants of one registry behind a token server: neither can read the other's content, and
+//! access revoked upstream ends in the mirror too.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! A mirror that has no usable certificate serves its own node, with its last rules, and joins again when it can.
+//! A mirror that has no usable certificate serves its own node, with its last rules, and joins
+//! again when it can.
 
 use std::fs;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use darner_proto::id::Role;
 
 const REMEDY: &str = "darner token join create --role mirror";
 
-/// Restarts a mirror after `lose`, with a token that is no longer valid. `cause` is what its operator must be told.
+/// Restarts a mirror after `lose`, with a token that is no longer valid. `cause` is what its
+/// operator must be told.
 async fn check_serves_alone(
     scene: &Scene,
     lifetime: &str,

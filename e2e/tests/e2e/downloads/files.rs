@@ -25,8 +25,8 @@ const MIB: u64 = 1 << 20;
 /// Large enough for several reads from the server, and for pieces above the smallest length.
 const LARGE: u64 = 128 * MIB + 12_345;
 
-/// Requests a URL from a node. All requests share one client: building one is slow enough for the server to time out
-/// the other connections.
+/// Requests a URL from a node. All requests share one client: building one is slow enough for the
+/// server to time out the other connections.
 fn file_request(node: &Darner, url: &str) -> Result<reqwest::RequestBuilder> {
     static CLIENT: OnceLock<reqwest::Client> = OnceLock::new();
     let client = match CLIENT.get() {
@@ -42,8 +42,9 @@ fn file_request(node: &Darner, url: &str) -> Result<reqwest::RequestBuilder> {
     Ok(client.get(path).header("darner-url", url))
 }
 
-/// Reads a file in ranges, out of order, and compares each chunk with `original` as it arrives. All readers share one
-/// task: collecting or hashing a gigabyte in it would stall the others until their mirrors cut them off.
+/// Reads a file in ranges, out of order, and compares each chunk with `original` as it arrives. All
+/// readers share one task: collecting or hashing a gigabyte in it would stall the others until
+/// their mirrors cut them off.
 async fn check_ranges(node: &Darner, url: &str, original: &Path) -> Result<()> {
     const PARTS: u64 = 7;
     let original = File::open(original)?;
@@ -99,8 +100,8 @@ fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Reads one file through a node in three ways, each with its own signature: `darner get`, curl through the proxy, and
-/// range requests.
+/// Reads one file through a node in three ways, each with its own signature: `darner get`, curl
+/// through the proxy, and range requests.
 async fn read_in_three_ways(scene: &Scene, node: &Darner, web: &Web, digest: Digest) -> Result<()> {
     let url = |reader: &str| web.signed("signed/model.bin", &format!("{}-{reader}", node.name()));
     let path = |reader: &str| scene.path(format!("{}-{reader}", node.name()));

@@ -1,4 +1,5 @@
-//! Files of which clients read only the ends, files that come only in ranges, and files that do not fit a mirror.
+//! Files of which clients read only the ends, files that come only in ranges, and files that do not
+//! fit a mirror.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! Models and datasets of a hub that answers as the Hugging Face Hub does, read by its real clients through a cluster.
+//! Models and datasets of a hub that answers as the Hugging Face Hub does, read by its real clients
+//! through a cluster.
 
 mod changes;
 mod like_the_hub;

@@ -1,5 +1,5 @@
-//! Real-world web servers: slow, non-standard, or with closed directories. A file that downloads directly must also
-//! download through a node.
+//! Real-world web servers: slow, non-standard, or with closed directories. A file that downloads
+//! directly must also download through a node.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

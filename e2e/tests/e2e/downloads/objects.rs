@@ -82,8 +82,8 @@ async fn check_read_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
     Ok(())
 }
 
-/// Downloads a prefix recursively, except for a key that is not a valid local path. A second run downloads no unchanged
-/// object.
+/// Downloads a prefix recursively, except for a key that is not a valid local path. A second run
+/// downloads no unchanged object.
 async fn check_recursive_get(
     scene: &Scene,
     storage: &ObjectStorage,
@@ -245,8 +245,8 @@ async fn check_refusals(scene: &Scene, storage: &ObjectStorage, node: &Darner) -
     Ok(())
 }
 
-/// A workload asks for its credentials once, and finds a bucket in another region. Credentials that cannot sign read from
-/// the storage itself.
+/// A workload asks for its credentials once, and finds a bucket in another region. Credentials that
+/// cannot sign read from the storage itself.
 async fn check_identities(scene: &Scene, storage: &ObjectStorage, node: &Darner) -> Result<()> {
     for number in 0..8 {
         storage.put(&format!("many/{number} é"), vec![number; 1000]);

@@ -170,7 +170,8 @@ fn headers_and_redirects_of_a_host_reach_its_clients() {
     });
 }
 
-/// Reads a file in ranges, as object storage libraries do: each range must be of the same version as the first.
+/// Reads a file in ranges, as object storage libraries do: each range must be of the same version
+/// as the first.
 async fn check_version_change(web: &Web, client: &reqwest::Client, path: &str) -> Result<()> {
     let range_request = |range: &'static str| {
         let request = client.get(web.url(path)).header("range", range);

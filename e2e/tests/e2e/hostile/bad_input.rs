@@ -1,5 +1,5 @@
-//! Malformed and hostile requests get the specified status and code, and cause no panic and no connection to an
-//! unconfigured host.
+//! Malformed and hostile requests get the specified status and code, and cause no panic and no
+//! connection to an unconfigured host.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -73,7 +73,8 @@ impl Target {
         raw::request(self.address, "GET", target, "").await
     }
 
-    /// Requests each target, and checks that the response has one of the `allowed` status and error code pairs.
+    /// Requests each target, and checks that the response has one of the `allowed` status and error
+    /// code pairs.
     async fn expect(&self, targets: &[String], allowed: &[(u16, &str)]) -> Result<()> {
         for target in targets {
             let response = self.get(target).await?;

@@ -1,4 +1,5 @@
-//! SHA-256 states between nodes: right ones replace piece hashes, and false ones never complete a wrong layer.
+//! SHA-256 states between nodes: right ones replace piece hashes, and false ones never complete a
+//! wrong layer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -24,7 +25,8 @@ const PIECE: usize = MIN_PIECE_LENGTH as usize;
 /// The byte in which the false layer differs.
 const FLIPPED: usize = PIECE + 5;
 
-/// What the only holder of a layer takes from the false layer. Without seeds, its own key is trusted.
+/// What the only holder of a layer takes from the false layer. Without seeds, its own key is
+/// trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FalsePart {
     Hashes,

@@ -1,5 +1,5 @@
-//! Thousands of broken or hostile clients: each gets the right status, no request is smuggled, memory does not grow,
-//! and normal clients are still served.
+//! Thousands of broken or hostile clients: each gets the right status, no request is smuggled,
+//! memory does not grow, and normal clients are still served.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -367,7 +367,8 @@ async fn idle(address: SocketAddr) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sends a request one byte at a time (slowloris), and returns how long the server kept the connection open.
+/// Sends a request one byte at a time (slowloris), and returns how long the server kept the
+/// connection open.
 async fn slowloris(address: SocketAddr) -> Result<Duration> {
     let mut stream = TcpStream::connect(address).await?;
     let started = Instant::now();

@@ -1,4 +1,5 @@
-//! Members of a cluster without servers lie, claim the table and flood; honest members are unaffected.
+//! Members of a cluster without servers lie, claim the table and flood; honest members are
+//! unaffected.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ use prost::Message as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The time limit for a pull despite a lying member: mirrors soon back off from a peer that sends nothing.
+/// The time limit for a pull despite a lying member: mirrors soon back off from a peer that sends
+/// nothing.
 const PULL_LIMIT: Duration = Duration::from_secs(30);
 const FLOOD_TIME: Duration = Duration::from_secs(6);
 /// Connections that flood at once.
@@ -245,7 +247,8 @@ mod timed {
                     member.name()
                 );
             }
-            // In its own name it claims the table at an unreachable address, and declares all other members dead.
+            // In its own name it claims the table at an unreachable address, and declares all other
+            // members dead.
             let own_record = record(&name, 9)?;
             let mut updates = vec![(own_record.clone(), wire::GossipState::Alive)];
             for member in fetch_members(&liar, &members[0]).await? {

@@ -11,12 +11,12 @@ use darner_e2e::scene;
 use darner_e2e::wait::check_time;
 use tokio::time::Instant;
 
-/// The time limit for a pull despite a lying peer: a late piece is requested from another peer after two seconds, and
-/// the mirror soon backs off from the liar.
+/// The time limit for a pull despite a lying peer: a late piece is requested from another peer
+/// after two seconds, and the mirror soon backs off from the liar.
 const PULL_LIMIT: Duration = Duration::from_secs(20);
 
-/// A mirror pulls an image from a seed and from a lying peer that claims to hold it. If `failure_kind` is given, the
-/// mirror's metrics must count such a failure.
+/// A mirror pulls an image from a seed and from a lying peer that claims to hold it. If
+/// `failure_kind` is given, the mirror's metrics must count such a failure.
 fn pull_with_lying_peer(name: &str, lie: PeerFault, failure_kind: Option<&str>) {
     scene::run(name, async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -31,7 +31,8 @@ const SENT: [&str; 4] = [
     "GET / HTTP/1.1\r\nHost: h\r\n\r\n",
 ];
 
-/// Opens more connections than the process may have files. `reads`: waits for the response to `sent`.
+/// Opens more connections than the process may have files. `reads`: waits for the response to
+/// `sent`.
 async fn fill(up: &Darner, listener: &str, sent: &str, reads: bool) -> Result<Vec<TcpStream>> {
     let mut idle = Vec::new();
     for _ in 0..OPEN_FILES + 20 {

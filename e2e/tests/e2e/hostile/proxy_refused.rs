@@ -84,8 +84,8 @@ async fn sentinels() -> Result<(u16, Vec<TcpListener>)> {
     Ok((port, all))
 }
 
-/// A request is refused by its target's notation or after name resolution (502). The sentinels prove that no connection
-/// was made.
+/// A request is refused by its target's notation or after name resolution (502). The sentinels
+/// prove that no connection was made.
 async fn refused(proxy: SocketAddr, method: &str, target: &str) -> Result<()> {
     let response = raw::request(proxy, method, target, "").await?;
     ensure!(
@@ -151,7 +151,8 @@ fn internal_addresses_are_refused_in_every_notation() {
             );
         }
         drop(open);
-        // Control: a configured target is reached, so the sentinel would have seen other connections.
+        // Control: a configured target is reached, so the sentinel would have seen other
+        // connections.
         let target = format!("127.0.0.1:{port}");
         let open = Darner::start(
             scene,

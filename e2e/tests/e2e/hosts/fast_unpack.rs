@@ -475,7 +475,8 @@ fn containerd_continues_the_download_of_a_layer_above_a_refused_one() {
     });
 }
 
-/// Takes the part of a mirror that ignores offsets, and sends `layer` for every request. Returns the reason of the refusal.
+/// Takes the part of a mirror that ignores offsets, and sends `layer` for every request. Returns
+/// the reason of the refusal.
 async fn offer(node: &UnpackingNode, config: &str, layer: &[u8]) -> Result<String> {
     let connect = async |request| {
         let mut connection = UnixStream::connect(node::socket(&node.containerd)).await?;

@@ -1,5 +1,5 @@
-//! The hosts.toml files of a mirror's pod change neither which hosts containerd asks nor what it trusts, and the mirror takes its
-//! authorities from the node's own files.
+//! The hosts.toml files of a mirror's pod change neither which hosts containerd asks nor what it
+//! trusts, and the mirror takes its authorities from the node's own files.
 
 use std::fs;
 use std::net::SocketAddr;

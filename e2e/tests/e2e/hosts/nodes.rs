@@ -1,5 +1,5 @@
-//! A node's mirror and its containerd: which registries go through the mirror, and what happens when containerd
-//! bypasses it.
+//! A node's mirror and its containerd: which registries go through the mirror, and what happens
+//! when containerd bypasses it.
 
 use std::fs;
 use std::net::SocketAddr;

@@ -388,7 +388,8 @@ fn the_doctor_tries_the_configured_credentials() {
         let read = format!("has {image}, read with the configured credentials");
         ensure!(printed.contains(&read), "{printed}");
         ensure!(printed.contains("note     round-trip"), "{printed}");
-        // A user who cannot read the operator's token learns nothing through the mirror's credentials.
+        // A user who cannot read the operator's token learns nothing through the mirror's
+        // credentials.
         let token = scene
             .path("data-up")
             .join(darner_proto_reports::pulls::TOKEN_FILE);

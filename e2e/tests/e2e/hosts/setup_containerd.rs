@@ -1,5 +1,6 @@
-//! `darner setup containerd` preserves what containerd can pull and which certificates it trusts. The containerd of
-//! each Debian release runs with several kinds of configuration, before and after, with the mirror running and stopped.
+//! `darner setup containerd` preserves what containerd can pull and which certificates it trusts.
+//! The containerd of each Debian release runs with several kinds of configuration, before and
+//! after, with the mirror running and stopped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -51,7 +52,8 @@ impl Sample {
         Self::Unimported,
     ];
 
-    /// The files in /etc/containerd. `base` keeps containerd to the scene, `private_registry` is where [`PRIVATE_REGISTRY`] is.
+    /// The files in /etc/containerd. `base` keeps containerd to the scene, `private_registry` is
+    /// where [`PRIVATE_REGISTRY`] is.
     fn files(self, base: &str, private_registry: &str) -> Vec<(&'static str, String)> {
         let config = |text: String| ("config.toml", text);
         let imports = "imports = [\"/etc/containerd/conf.d/*.toml\"]";

@@ -1,5 +1,6 @@
-//! `darner setup docker` preserves what Docker can pull and which certificates it trusts. Each version pulls from a
-//! Docker Hub with the right certificate and from a false one, before and after, with the mirror running and stopped.
+//! `darner setup docker` preserves what Docker can pull and which certificates it trusts. Each
+//! version pulls from a Docker Hub with the right certificate and from a false one, before and
+//! after, with the mirror running and stopped.
 
 mod fast_unpack;
 mod in_pod;
@@ -186,7 +187,8 @@ impl DockerHost {
         self.pull(image, &image.repository).await
     }
 
-    /// Checks that Docker sends no request to a server with another certificate on the mirror's port.
+    /// Checks that Docker sends no request to a server with another certificate on the mirror's
+    /// port.
     async fn ignores_another_program_on_the_port(&self, image: &TestImage) -> Result<()> {
         *self.mirror_target.lock() = self.impostor_hub.address();
         let before = self.impostor_hub.nginx.requests()?.len();

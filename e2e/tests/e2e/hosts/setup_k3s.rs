@@ -1,5 +1,5 @@
-//! k3s after `darner setup`: containerd with the hosts.toml files that k3s makes of its registries.yaml asks the mirror, and
-//! without it the registry.
+//! k3s after `darner setup`: containerd with the hosts.toml files that k3s makes of its
+//! registries.yaml asks the mirror, and without it the registry.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -1,4 +1,5 @@
-//! Podman, Buildah and Skopeo of three Debian releases refuse and pull after `darner setup` what they did before.
+//! Podman, Buildah and Skopeo of three Debian releases refuse and pull after `darner setup` what
+//! they did before.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -95,7 +96,8 @@ impl Programs {
     }
 }
 
-/// Two forms of a `registries.conf` by which one registry is blocked, and the other needs no certificate.
+/// Two forms of a `registries.conf` by which one registry is blocked, and the other needs no
+/// certificate.
 fn settings(open: &str) -> [String; 2] {
     [
         format!(

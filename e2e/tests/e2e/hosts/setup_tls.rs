@@ -1,4 +1,5 @@
-//! After `darner setup`, runtimes use TLS to their local mirror, and reject an impostor on its port.
+//! After `darner setup`, runtimes use TLS to their local mirror, and reject an impostor on its
+//! port.
 
 use std::fs;
 use std::net::SocketAddr;

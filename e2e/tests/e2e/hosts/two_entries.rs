@@ -1,6 +1,7 @@
 //! After `darner setup`, a runtime tries the registry itself before it gets a held tag.
 //!
-//! The mirror and the runtime each have their own route to the registry. Two servers stand for these routes.
+//! The mirror and the runtime each have their own route to the registry. Two servers stand for
+//! these routes.
 
 use std::fs;
 use std::path::Path;
@@ -85,7 +86,8 @@ impl TwoRoutes {
         ]
     }
 
-    /// Checks that `pull` gets the held image only while both routes fail. It returns the ID of the image.
+    /// Checks that `pull` gets the held image only while both routes fail. It returns the ID of the
+    /// image.
     async fn check_outages(&mut self, pull: impl AsyncFn() -> Result<String>) -> Result<()> {
         let (old, new) = (id(&self.old)?, id(&self.new)?);
         ensure!(pull().await? == old, "the mirror was not asked first");
@@ -151,7 +153,8 @@ fn with_the_sidecar_the_second_attempt_gets_an_unnamed_registrys_held_tag() {
         let host = ContainerdHost::of(&system, scene, "node").await?;
         let key = "[plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/etc/containerd/certs.d\"\n";
         fs::write(host.etc().join("config.toml"), host.settings()? + key)?;
-        // containerd trusts the registry only through this file, which the registry's directory will hide.
+        // containerd trusts the registry only through this file, which the registry's directory
+        // will hide.
         let certs = host.etc().join("certs.d");
         fs::create_dir_all(certs.join("_default"))?;
         fs::copy(routes.authority.file(), certs.join("_default/company.crt"))?;

@@ -1,4 +1,5 @@
-//! Nodes count until they have left for good: in the cluster's health, in lists, in jobs and in rollouts.
+//! Nodes count until they have left for good: in the cluster's health, in lists, in jobs and in
+//! rollouts.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
@@ -8,7 +9,8 @@ use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{darner, process, wait};
 
-/// Waits until a command ends with `status` and prints all `parts`. Any white space counts as one blank.
+/// Waits until a command ends with `status` and prints all `parts`. Any white space counts as one
+/// blank.
 pub(crate) async fn prints(
     scene: &Scene,
     command: &str,

@@ -1,7 +1,8 @@
 //! The API matches its description: schemathesis calls every route with valid and invalid requests.
 //!
-//! Requests are generated with a fixed seed. Two checks are off: that every valid request is accepted (not every string
-//! is a cursor), and that a missing header is 400 (a missing If-Match is 428).
+//! Requests are generated with a fixed seed. Two checks are off: that every valid request is
+//! accepted (not every string is a cursor), and that a missing header is 400 (a missing If-Match is
+//! 428).
 
 use std::process::Command;
 

@@ -1,5 +1,6 @@
-//! The console in a real browser: from the first-start link to a preheat and a token, at every width and in both colour
-//! schemes, with requests to the manager only; and what it shows when registries and nodes fail.
+//! The console in a real browser: from the first-start link to a preheat and a token, at every
+//! width and in both colour schemes, with requests to the manager only; and what it shows when
+//! registries and nodes fail.
 //!
 //! These tests make the pictures in the documentation:
 //! `DARNER_WRITE_SCREENSHOTS=1 ./test e2e:console`.
@@ -168,7 +169,8 @@ async fn check_empty_lists(browser: &mut Browser, site: &str) -> Result<()> {
     take_screenshots(browser, "empty").await
 }
 
-/// The overview of a cluster that has preheated an image, while its nodes pull that one and another.
+/// The overview of a cluster that has preheated an image, while its nodes pull that one and
+/// another.
 async fn watch_a_pull(
     browser: &mut Browser,
     site: &str,
@@ -226,7 +228,8 @@ async fn watch_a_pull(
     check_not_reloaded(browser).await
 }
 
-/// On a laptop, the overview needs no scrolling for its figures, and for its first problem or else the rollout.
+/// On a laptop, the overview needs no scrolling for its figures, and for its first problem or else
+/// the rollout.
 async fn check_first_screen(browser: &mut Browser) -> Result<()> {
     resize(browser, 1280, 720).await?;
     let fits = "['.figures', '#attention li, .stage'].map((one) => document.querySelector(one)).every((one) => one.getBoundingClientRect().bottom + scrollY <= innerHeight)";
@@ -418,7 +421,8 @@ fn axe() -> Result<String> {
     Ok(format!("{axe}; true"))
 }
 
-/// Takes screenshots on request: one for the docs, and both colour schemes on desktop and phone in `target/console`.
+/// Takes screenshots on request: one for the docs, and both colour schemes on desktop and phone in
+/// `target/console`.
 async fn take_screenshots(browser: &mut Browser, name: &str) -> Result<()> {
     if std::env::var_os("DARNER_WRITE_SCREENSHOTS").is_none() {
         return Ok(());
@@ -588,8 +592,8 @@ async fn without_scripts(browser: &mut Browser, site: &str) -> Result<()> {
     Ok(())
 }
 
-/// The text of a page on which no script runs, not even the test's. The browser closes the tags of a page that is
-/// still loading, so this waits for `last`, a text near its end.
+/// The text of a page on which no script runs, not even the test's. The browser closes the tags of
+/// a page that is still loading, so this waits for `last`, a text near its end.
 async fn text_of(browser: &mut Browser, url: &str, last: &str) -> Result<String> {
     browser.call("Page.navigate", json!({ "url": url })).await?;
     let text = wait::until("the page without scripts", async || {
@@ -667,7 +671,8 @@ async fn watch_a_rate_limit(
     Ok(())
 }
 
-/// The health line names a registry that refuses connections, and leads to the error, which stays when it is back.
+/// The health line names a registry that refuses connections, and leads to the error, which stays
+/// when it is back.
 async fn watch_an_outage(
     browser: &mut Browser,
     site: &str,

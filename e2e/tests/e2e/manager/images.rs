@@ -29,7 +29,8 @@ async fn until_listed(
     found.await
 }
 
-/// `kubectl` and `crictl` show the digest of the index, so lookups by it must work even if no tag points to it.
+/// `kubectl` and `crictl` show the digest of the index, so lookups by it must work even if no tag
+/// points to it.
 async fn check_lookup_by_index(
     scene: &Scene,
     client: &TestClient,

@@ -1,5 +1,5 @@
-//! The manager as operators use it: the first administrator, its commands, backups, and a database that is full or
-//! down.
+//! The manager as operators use it: the first administrator, its commands, backups, and a database
+//! that is full or down.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;

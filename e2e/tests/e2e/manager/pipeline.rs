@@ -1,4 +1,5 @@
-//! A cluster that is set up and used without a person: the page "In a pipeline", tokens, passwords and rules from files.
+//! A cluster that is set up and used without a person: the page "In a pipeline", tokens, passwords
+//! and rules from files.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -66,7 +67,8 @@ async fn run_script(scene: &Scene, manager: &Darner, image: &str, token: &str) -
     process::finish(shell).await
 }
 
-/// Runs the script on a fresh cluster without settings for the registry, which has a private address.
+/// Runs the script on a fresh cluster without settings for the registry, which has a private
+/// address.
 fn check_script_with_company_registry(name: &str, authority: Sides, files: NodeFiles) {
     let environment = Environment {
         registry: RegistryKind::Internal,

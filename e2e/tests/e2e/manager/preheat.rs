@@ -284,7 +284,8 @@ fn a_job_is_cancelled_and_retried() {
         ensure!(retried.status.success(), "{retried:?}");
         let awaited_job = run_json(scene, &["job", "wait", &id])?;
         ensure!(awaited_job["phase"] == "done", "{awaited_job}");
-        // Cancelling drops the small layer, which has no journal, and the unfinished pieces of the others.
+        // Cancelling drops the small layer, which has no journal, and the unfinished pieces of the
+        // others.
         let log = upstream.request_log();
         let again = log.blob_bytes(image) - image.bytes();
         ensure!(again < 3 << 20, "{}", log.describe());
@@ -362,7 +363,8 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
     });
 }
 
-/// Waits until no node downloads and the registry sends nothing, and returns how much it has sent of the image.
+/// Waits until no node downloads and the registry sends nothing, and returns how much it has sent
+/// of the image.
 async fn wait_for_rest(
     cluster: &TestCluster,
     upstream: &TestUpstream,

@@ -64,8 +64,8 @@ struct ReportedJobProgress {
 }
 
 impl ReportedJobProgress {
-    /// Checks that each node's progress never decreases or exceeds its disk, and that every blob is there when the job
-    /// first reports completion.
+    /// Checks that each node's progress never decreases or exceeds its disk, and that every blob is
+    /// there when the job first reports completion.
     fn check(&mut self, scene: &Scene, job: &Value, image: &TestImage) -> Result<()> {
         for item in job["items"].as_array().context("no items")? {
             let node = item["node"].as_str().context("no node")?;
@@ -92,7 +92,8 @@ impl ReportedJobProgress {
 }
 
 impl ReportedJobProgress {
-    /// Checks that running layers belong to the image, never go backwards, and count towards the node's total.
+    /// Checks that running layers belong to the image, never go backwards, and count towards the
+    /// node's total.
     fn layers(&mut self, node: &str, item: &Value, image: &TestImage) -> Result<()> {
         let mut sum = 0;
         for layer in item["coming"].as_array().into_iter().flatten() {
@@ -128,7 +129,8 @@ fn check_complete(scene: &Scene, node: &str, image: &TestImage) -> Result<()> {
     Ok(())
 }
 
-/// Returns an upstream and the image to preheat. e2e/bench uses an unthrottled image of one gigabyte.
+/// Returns an upstream and the image to preheat. e2e/bench uses an unthrottled image of one
+/// gigabyte.
 async fn upstream_and_image(scene: &Scene) -> Result<(TestUpstream, TestImage)> {
     let Some(mib) = machine::setting("DARNER_IMAGE_MIB") else {
         let upstream = TestUpstream::start(scene).await?;

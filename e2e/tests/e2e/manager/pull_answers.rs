@@ -1,4 +1,5 @@
-//! An operator's questions about pulls, asked with the command line on clusters in which the true answer is known.
+//! An operator's questions about pulls, asked with the command line on clusters in which the true
+//! answer is known.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -130,7 +131,8 @@ mod timed {
             let pulls = futures_util::future::try_join_all(clients.iter().map(pull));
             let (_, savings) = tokio::try_join!(pulls, sample)?;
             let (middle, last) = (savings[savings.len() / 2], savings[savings.len() - 1]);
-            // The true saving levels off while clients wait for a piece, so it need not rise in between.
+            // The true saving levels off while clients wait for a piece, so it need not rise in
+            // between.
             ensure!(middle.min(last) > i64::try_from(slack)?, "{savings:?}");
             Ok(())
         });

@@ -1,4 +1,5 @@
-//! Several managers share one PostgreSQL. One is killed while many jobs run, and the remaining manager finishes them.
+//! Several managers share one PostgreSQL. One is killed while many jobs run, and the remaining
+//! manager finishes them.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Rules that the manager sets for nodes: registry addresses, logins, rate limits and blocks. Nodes apply them while
-//! running, and remember them when starting without the manager.
+//! Rules that the manager sets for nodes: registry addresses, logins, rate limits and blocks. Nodes
+//! apply them while running, and remember them when starting without the manager.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::http::TestClient;

@@ -65,7 +65,8 @@ fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
     });
 }
 
-/// The rows that a terminal of `width` columns shows after `output`, which moves the cursor as progress bars do.
+/// The rows that a terminal of `width` columns shows after `output`, which moves the cursor as
+/// progress bars do.
 fn screen_after(output: &str, width: usize) -> Vec<String> {
     let mut rows = vec![String::new()];
     let (mut row, mut column) = (0_usize, 0);
@@ -231,7 +232,8 @@ fn verify_names_the_nodes_that_hold_each_blob() {
     });
 }
 
-/// Each shell, interactive and without the user's files, and the line that loads the completions as a package's file.
+/// Each shell, interactive and without the user's files, and the line that loads the completions as
+/// a package's file.
 const SHELLS: [(&str, &str); 3] = [
     ("bash --norc", "source <(darner completion bash)"),
     (
@@ -241,7 +243,8 @@ const SHELLS: [(&str, &str); 3] = [
     ("fish --no-config", "darner completion fish | source"),
 ];
 
-/// Types the keys of each line into a shell on a terminal, and returns the words that each line then has.
+/// Types the keys of each line into a shell on a terminal, and returns the words that each line
+/// then has.
 async fn type_into(shell: (&str, &str), home: &Path, lines: &[&str]) -> Result<Vec<String>> {
     let (shell, setup) = shell;
     // Ctrl-E and Ctrl-A go to the end and to the start of the line.

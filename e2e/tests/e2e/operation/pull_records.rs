@@ -29,7 +29,8 @@ use reqwest::{Method, RequestBuilder};
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-/// How long the tests delay a pull. A busy machine adds other waits, so a third of it must be found.
+/// How long the tests delay a pull. A busy machine adds other waits, so a third of it must be
+/// found.
 const DELAY: Duration = Duration::from_secs(3);
 
 fn request(node: &Darner, path: &str) -> Result<RequestBuilder> {

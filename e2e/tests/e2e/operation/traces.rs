@@ -1,4 +1,5 @@
-//! Traces: one pull is one trace across processes, and neither secrets nor trace headers leave the cluster.
+//! Traces: one pull is one trace across processes, and neither secrets nor trace headers leave the
+//! cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -451,7 +452,8 @@ fn a_problem_with_traces_is_a_warning_and_pulls_go_on() {
     });
 }
 
-/// Puts mutual TLS in front of `collector`, and returns its URL. Writes `server.pem`, `client.pem` and `client.key`.
+/// Puts mutual TLS in front of `collector`, and returns its URL. Writes `server.pem`, `client.pem`
+/// and `client.key`.
 async fn behind_tls(scene: &Scene, collector: &TestCollector) -> Result<String> {
     // The server is its own authority, as after `openssl req -x509`.
     let mut parameters = CertificateParams::new(["127.0.0.1".to_owned()])?;

@@ -1,9 +1,9 @@
-//! Real clients in several versions: public and private content, by tag and digest, with no, right and wrong
-//! credentials, with upstream down, and with the mirror down, hanging or killed during the pull. No client may ever get
-//! a wrong image.
+//! Real clients in several versions: public and private content, by tag and digest, with no, right
+//! and wrong credentials, with upstream down, and with the mirror down, hanging or killed during
+//! the pull. No client may ever get a wrong image.
 //!
-//! docs/reference/tested.md lists the versions. `./test all` adds the newer releases, and also kills the mirror under
-//! clients that take over a minute to recover.
+//! docs/reference/tested.md lists the versions. `./test all` adds the newer releases, and also
+//! kills the mirror under clients that take over a minute to recover.
 //!
 //! What clients can rely on, by the end of that page, is checked here and by these tests:
 //!
@@ -181,7 +181,8 @@ fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
             images: &images,
             logins: &logins,
         };
-        // The public registries have the same image, so the storage host is asked only for a blob that comes first.
+        // The public registries have the same image, so the storage host is asked only for a blob
+        // that comes first.
         let layer = images.multi.blob_path(images.multi.largest()?);
         let client = TestClient::new(&fixture.mirror, cases::ELSEWHERE)?;
         let response = client.with_token("canary").get(&layer).await?;

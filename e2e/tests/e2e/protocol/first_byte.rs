@@ -1,5 +1,5 @@
-//! A slow registry: clients of the reading node get bytes as they arrive, before a piece is complete. Clients of other
-//! nodes get headers meanwhile.
+//! A slow registry: clients of the reading node get bytes as they arrive, before a piece is
+//! complete. Clients of other nodes get headers meanwhile.
 
 use std::time::Duration;
 
@@ -96,8 +96,8 @@ fn a_slow_tag_lookup_is_sent_upstream_once() {
     });
 }
 
-/// Some caches fetch a whole layer before sending a byte, which takes longer than clients wait for headers. The mirror
-/// sends its headers first.
+/// Some caches fetch a whole layer before sending a byte, which takes longer than clients wait for
+/// headers. The mirror sends its headers first.
 #[test]
 #[ignore = "./test extended: slow"]
 fn a_pull_survives_a_registry_slower_than_the_client_timeout() {
@@ -147,8 +147,8 @@ fn a_download_survives_a_registry_restart() {
     });
 }
 
-/// A piece takes longer than the stall timeout. The seed's progress must keep the mirror waiting: a second upstream
-/// read would slow the link for all nodes.
+/// A piece takes longer than the stall timeout. The seed's progress must keep the mirror waiting: a
+/// second upstream read would slow the link for all nodes.
 #[test]
 fn a_mirror_waiting_for_its_seed_does_not_also_read_a_slow_registry() {
     scene::run("slow_registry", async |scene| {
@@ -180,7 +180,8 @@ fn a_mirror_waiting_for_its_seed_does_not_also_read_a_slow_registry() {
         }
         let requests = upstream.request_log().of_blob(&blob.digest);
         let sent: u64 = requests.iter().map(|request| request.bytes).sum();
-        // The pieces of a trial may be on their way to the seed too, once the registry is fast again.
+        // The pieces of a trial may be on their way to the seed too, once the registry is fast
+        // again.
         let most = blob.size + 2 * MIN_PIECE_LENGTH;
         ensure!(sent <= most, "{}", upstream.request_log().describe());
         Ok(())
@@ -232,8 +233,8 @@ mod timed {
         });
     }
 
-    /// Readers of archives, tables and lazily pulled layers start at the end, and must not wait for the preceding
-    /// bytes.
+    /// Readers of archives, tables and lazily pulled layers start at the end, and must not wait for
+    /// the preceding bytes.
     #[test]
     fn the_last_bytes_do_not_wait_for_the_whole() {
         scene::run("first_byte_last", async |scene| {

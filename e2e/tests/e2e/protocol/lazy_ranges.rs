@@ -1,4 +1,5 @@
-//! A client that reads ranges of a layer, as lazy snapshotters do, waits for those ranges and for nothing else.
+//! A client that reads ranges of a layer, as lazy snapshotters do, waits for those ranges and for
+//! nothing else.
 
 use std::ops::Range;
 
@@ -41,7 +42,8 @@ mod timed {
             let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
             let (client, image) = (&cluster.clients()?[0], &upstream.images.big);
             let size = image.largest()?.size;
-            // A probe, a span up to the last byte, one within a seed's first request, and one in the middle.
+            // A probe, a span up to the last byte, one within a seed's first request, and one in
+            // the middle.
             let ranges = [
                 0..2,
                 size - MIB / 2..size,

@@ -1,4 +1,5 @@
-//! Logins that Podman, Buildah and skopeo store under the mirror's own address: `[registry] logins`.
+//! Logins that Podman, Buildah and skopeo store under the mirror's own address:
+//! `[registry] logins`.
 
 use std::path::PathBuf;
 use std::process::{Command, Output};
@@ -60,7 +61,8 @@ fn check_no_secret_logged(process: &Darner) -> Result<()> {
     Ok(())
 }
 
-/// Returns `skopeo` with an account (`user:password` in base64) stored under `scope`: a host, optionally with a path.
+/// Returns `skopeo` with an account (`user:password` in base64) stored under `scope`: a host,
+/// optionally with a path.
 fn with_account(scene: &Scene, skopeo: &Skopeo, scope: &str, account: &str) -> Result<Skopeo> {
     let text = format!("{{\"auths\": {{\"{scope}\": {{\"auth\": \"{account}\"}}}}}}");
     let path = scene.path(format!("{account}.json"));
@@ -68,8 +70,8 @@ fn with_account(scene: &Scene, skopeo: &Skopeo, scope: &str, account: &str) -> R
     Ok(skopeo.with_logins(&path))
 }
 
-/// Only a client with the account stored under the mirror's address gets private content, which is read from upstream
-/// once.
+/// Only a client with the account stored under the mirror's address gets private content, which is
+/// read from upstream once.
 async fn check_skopeo_login(scene: &Scene, auth: TestUpstreamAuth) -> Result<()> {
     let mut upstream = TestUpstream::start(scene).await?;
     upstream.guard(auth);

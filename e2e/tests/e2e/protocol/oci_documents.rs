@@ -1,4 +1,5 @@
-//! Manifests other than a plain image: indexes inside indexes, variants of a platform, BuildKit's cache, and schema 1.
+//! Manifests other than a plain image: indexes inside indexes, variants of a platform, BuildKit's
+//! cache, and schema 1.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

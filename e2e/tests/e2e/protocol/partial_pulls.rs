@@ -1,4 +1,5 @@
-//! Podman pulls a zstd:chunked layer in parts: its table of contents, then the files that it does not have.
+//! Podman pulls a zstd:chunked layer in parts: its table of contents, then the files that it does
+//! not have.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{machine, process};
 
-/// Every second file changes. That is more ranges than Podman puts into one request, and their header is above 16 KiB.
+/// Every second file changes. That is more ranges than Podman puts into one request, and their
+/// header is above 16 KiB.
 const FILES: u64 = 2200;
 const FILE_LENGTH: usize = 6000;
 

@@ -273,7 +273,8 @@ fn tags_are_listed_by_pages_that_stay_on_this_mirror() {
         let list = format!("/v2/a/b/tags/list?ns={NAME}");
         let listed = tags(&rig.raw("GET", &list).await?)?;
         ensure!(listed == all, "{listed:?}");
-        // Every page link keeps the registry's name, whether it was in the path or in the `ns` parameter.
+        // Every page link keeps the registry's name, whether it was in the path or in the `ns`
+        // parameter.
         for first in [
             format!("/v2/a/b/tags/list?n=2&ns={NAME}"),
             format!("/v2/{NAME}/a/b/tags/list?n=2"),

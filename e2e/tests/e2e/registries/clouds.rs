@@ -1,5 +1,6 @@
-//! The registries of the clouds at private endpoints, without an `[[upstream]]`. The mirror runs in a network namespace
-//! of its own, in which the mocks have the clouds' host names, a private address and port 443.
+//! The registries of the clouds at private endpoints, without an `[[upstream]]`. The mirror runs in
+//! a network namespace of its own, in which the mocks have the clouds' host names, a private
+//! address and port 443.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -48,7 +49,8 @@ const ECR_API: &str = "api.ecr.eu-west-1.amazonaws.com";
 const LOGIN: (&str, &str) = ("AWS", "canary");
 const BASIC: &str = "Basic QVdTOmNhbmFyeQ==";
 
-/// One server for all hosts. The registries want a password, and redirect requests for blobs to signed URLs.
+/// One server for all hosts. The registries want a password, and redirect requests for blobs to
+/// signed URLs.
 fn clouds(scene: &Scene) -> MockServer {
     let content = scene.images().content.clone();
     MockServer::start(move |request| {
@@ -102,8 +104,8 @@ async fn serve_tls(pair: &Pair, target: SocketAddr) -> Result<JoinSet<()>> {
     Ok(serving)
 }
 
-/// Starts `darner up` in a new namespace, with these lines as its `/etc/hosts`. `cloud_identity` is on for the registries
-/// in `identified`, each with its URL, and all their repositories are open.
+/// Starts `darner up` in a new namespace, with these lines as its `/etc/hosts`. `cloud_identity` is
+/// on for the registries in `identified`, each with its URL, and all their repositories are open.
 async fn start_mirror(
     scene: &Scene,
     authority: &TestAuthority,
@@ -165,7 +167,8 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
             }
             ensure!(was_asked(REDIRECTING.0) && !was_asked(REDIRECTING.1));
             ensure!(!was_asked(LOCAL));
-            // It cannot resolve these names, so it pulls through its `_default` mirror or not at all.
+            // It cannot resolve these names, so it pulls through its `_default` mirror or not at
+            // all.
             let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
             for (registry, storage) in REGISTRIES {
                 let reference = image.reference(registry);

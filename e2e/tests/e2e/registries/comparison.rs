@@ -1,12 +1,13 @@
-//! A random comparison with the direct pull. A seed draws a registry and a history ([`history`]). Each pull of the history
-//! runs without Darner and through it, and [`judge`] compares the answers and the registry's requests. [`exceptions`]
-//! bounds how often the judge excuses a difference.
+//! A random comparison with the direct pull. A seed draws a registry and a history ([`history`]).
+//! Each pull of the history runs without Darner and through it, and [`judge`] compares the answers
+//! and the registry's requests. [`exceptions`] bounds how often the judge excuses a difference.
 //!
-//! `DARNER_RANDOM_RUNS` is the number of seeds. `DARNER_RANDOM_SEED` runs one seed alone, and prints all of its pulls.
-//! Each run adds seeds from [`FIRST_HARBOR_SEED`] on, whose registries respond as Harbor does.
+//! `DARNER_RANDOM_RUNS` is the number of seeds. `DARNER_RANDOM_SEED` runs one seed alone, and
+//! prints all of its pulls. Each run adds seeds from [`FIRST_HARBOR_SEED`] on, whose registries
+//! respond as Harbor does.
 //!
-//! A pull may cost the registry no more requests than the direct pull, plus the cluster's one read of each layer, plus
-//! these:
+//! A pull may cost the registry no more requests than the direct pull, plus the cluster's one read
+//! of each layer, plus these:
 //!
 //! | case | further requests, at most |
 //! |---|---|
@@ -22,8 +23,8 @@
 //! | a node is refused a repository that was public | eight for its probe, for one pull |
 //! | an outage has ended | eight for one probe |
 //!
-//! When a runtime repeats a request after a 401, the mirror asks the registry each time. An answer from a node's memory
-//! is excused only for the lifetime of that memory.
+//! When a runtime repeats a request after a 401, the mirror asks the registry each time. An answer
+//! from a node's memory is excused only for the lifetime of that memory.
 
 mod exceptions;
 mod history;
@@ -156,7 +157,8 @@ async fn run_seeds(
     let registries: Vec<_> = runs.iter().map(|run| &run.registry).collect();
     let mut nodes = ComparedNodes::start(scene, shape, &registries).await?;
     for part in 0..PARTS {
-        // All seeds restart the same nodes at the same point, so that a seed behaves the same when it runs alone.
+        // All seeds restart the same nodes at the same point, so that a seed behaves the same when
+        // it runs alone.
         if part > 0 {
             let node = if part == 1 { 0 } else { nodes.nodes.len() - 1 };
             nodes.restart(node).await?;
@@ -260,7 +262,8 @@ impl SeedRun {
         if exceptions.contains(&RuleException::Learning) {
             self.compare_pull(pull, mirror, true).await?;
         }
-        // Runtimes retry after each of Harbor's Basic challenges, so there the history decides this share, and no node does.
+        // Runtimes retry after each of Harbor's Basic challenges, so there the history decides this
+        // share, and no node does.
         if self.history.seed >= FIRST_HARBOR_SEED {
             exceptions.remove(&RuleException::RepeatsAfter401);
         }

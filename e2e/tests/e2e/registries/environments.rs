@@ -1,9 +1,11 @@
-//! In a company's network, no pull is worse for Darner. containerd pulls through the CRI in each [`Environment`], first
-//! directly and then with Darner installed:
+//! In a company's network, no pull is worse for Darner. containerd pulls through the CRI in each
+//! [`Environment`], first directly and then with Darner installed:
 //!
-//! - What works directly works with Darner, after one wait at most. So does what only Darner can reach.
+//! - What works directly works with Darner, after one wait at most. So does what only Darner can
+//!   reach.
 //! - What is refused directly is refused with Darner, and an error still names its cause.
-//! - Each layer leaves the registry once. Only where mirrors cannot help may `darner status` say why not.
+//! - Each layer leaves the registry once. Only where mirrors cannot help may `darner status` say
+//!   why not.
 
 use std::time::Duration;
 
@@ -34,7 +36,8 @@ const ONE_COPY: f64 = 1.25;
 const ONE_WAIT: Duration = Duration::from_secs(10);
 /// Less than a mirror waits for a connection.
 const NO_WAIT: Duration = Duration::from_secs(3);
-/// The scheduler backs off for 1.5 s while both seeds fail the manifest, and again for the first layers. Then it prefers mirrors.
+/// The scheduler backs off for 1.5 s while both seeds fail the manifest, and again for the first
+/// layers. Then it prefers mirrors.
 const FAILING_SEEDS: Duration = Duration::from_secs(3);
 
 const ONLY_RUNTIME_HAS_PROXY: Environment = Environment {
@@ -114,7 +117,8 @@ async fn compare_pulls(site: &CompanySite<'_>, release: Release) -> Result<()> {
         eprintln!("{what} took {time:.1?}, and the direct one {direct_time:.1?}");
         check_outcome(outcome, &obstacles).context(what)?;
         check_time(time, 2 * direct_time + NO_WAIT + wait).context(what)?;
-        // Only a mirror that meets an obstacle needs its one wait. A pull from the company's cache may bypass the mirror.
+        // Only a mirror that meets an obstacle needs its one wait. A pull from the company's cache
+        // may bypass the mirror.
         if of_darner.is_none() && !wait.is_zero() && environment.files != NodeFiles::Cache {
             let needed = if environment.has_seeds_without_authority() {
                 FAILING_SEEDS
@@ -297,7 +301,8 @@ fn crictl_pulls_a_private_image_on_three_nodes_behind_a_proxy_with_one_copy() {
     });
 }
 
-/// Whether a node gets a tag that only another mirror knows, in an outage. The seeds do not trust the registry.
+/// Whether a node gets a tag that only another mirror knows, in an outage. The seeds do not trust
+/// the registry.
 fn check_outage(registry: RegistryKind, only_from_seeds: bool, is_served: bool) {
     let environment = Environment {
         registry,

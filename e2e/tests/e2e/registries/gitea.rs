@@ -1,7 +1,7 @@
 //! Real containerd nodes pull from a real Gitea, before and after its database stops.
 //!
-//! Gitea ignores ranges. Without its database it still issues anonymous tokens, responds to them with 500, and refuses all
-//! credentials with 401.
+//! Gitea ignores ranges. Without its database it still issues anonymous tokens, responds to them
+//! with 500, and refuses all credentials with 401.
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::containerd::{Containerd, ContainerdLogin};
@@ -21,10 +21,11 @@ const ACCOUNT: ContainerdLogin<'static> = Some((USER, PASSWORD));
 const HOLDERS: usize = 3;
 const LAYERS: usize = 4;
 const LAYER_SIZE: usize = 4 << 20;
-/// Of each response. At the speed of loopback, socket buffers would take a whole layer before a node can close the connection.
+/// Of each response. At the speed of loopback, socket buffers would take a whole layer before a
+/// node can close the connection.
 const BYTES_PER_SECOND: u64 = 2 << 20;
-/// For each sample of a private layer, a node starts a download and cancels it after 32 KiB. All of those together must cost
-/// less than a second read of one layer.
+/// For each sample of a private layer, a node starts a download and cancels it after 32 KiB. All of
+/// those together must cost less than a second read of one layer.
 const MAX_PRIVATE_COPIES: f64 = 1.0 + 1.0 / LAYERS as f64;
 
 struct GiteaNode {

@@ -1,4 +1,5 @@
-//! The simulated registry responds as Harbor does with [`AuthScheme::Harbor`]. The module `comparison` pulls from it.
+//! The simulated registry responds as Harbor does with [`AuthScheme::Harbor`]. The module
+//! `comparison` pulls from it.
 
 use anyhow::{Context as _, Result};
 use darner_e2e::registry::comparison::image::{SimulatedImage, layer};

@@ -59,7 +59,8 @@ impl Holder {
             .rule(InjectionRule::new("/v2/", InjectedFault::Status(status)));
     }
 
-    /// Resolves the tag at the last entry, while the registry fails until it has had a request and another second.
+    /// Resolves the tag at the last entry, while the registry fails until it has had a request and
+    /// another second.
     async fn resolve_in_brief_failure(&self, status: u16) -> Result<HttpAnswer> {
         self.fail(status);
         let before = self.upstream.request_log().count();

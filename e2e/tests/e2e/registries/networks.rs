@@ -1,5 +1,5 @@
-//! The network to the registry: in each of [`NETWORKS`], skopeo gets the same bytes through the mirror as directly, and
-//! not much later. A node also reaches its manager in each of them.
+//! The network to the registry: in each of [`NETWORKS`], skopeo gets the same bytes through the
+//! mirror as directly, and not much later. A node also reaches its manager in each of them.
 
 use std::time::Duration;
 
@@ -100,7 +100,8 @@ impl NetworkFixture<'_> {
         PullTimes { direct, mirrored }.check(Duration::ZERO)
     }
 
-    /// The manager has the same name and addresses as the registry. Only it can tell the node where the scheduler is.
+    /// The manager has the same name and addresses as the registry. Only it can tell the node where
+    /// the scheduler is.
     async fn join_and_leave(&self) -> Result<()> {
         let up = self
             .start(&self.settings()?.set("manager.listen", "[::]:7423"))

@@ -1,4 +1,5 @@
-//! A registry that sends its blobs itself gets one plain `GET` for a layer, and ranges only while it handles them well.
+//! A registry that sends its blobs itself gets one plain `GET` for a layer, and ranges only while
+//! it handles them well.
 
 use anyhow::{Result, ensure};
 use darner_e2e::clients::http::TestClient;
@@ -14,7 +15,8 @@ use tokio::try_join;
 /// The time that the layer takes on one connection: long enough for a probe.
 const LAYER_SECONDS: u64 = 12;
 
-/// Pulls a large layer. Once this many of its responses have begun, all new requests meet `fault`. Returns the layer's `GET`s.
+/// Pulls a large layer. Once this many of its responses have begun, all new requests meet `fault`.
+/// Returns the layer's `GET`s.
 async fn pull_with_fault(
     scene: &Scene,
     responses: usize,

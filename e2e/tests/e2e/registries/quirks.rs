@@ -1,11 +1,11 @@
-//! Whatever a client can pull from a registry, it can pull through the mirror: each quirk of [`quirks::LIST`] is pulled
-//! directly and through the mirror, and where the first works, so must the second, with the same bytes, digests and
-//! media types, and not much later.
+//! Whatever a client can pull from a registry, it can pull through the mirror: each quirk of
+//! [`quirks::LIST`] is pulled directly and through the mirror, and where the first works, so must
+//! the second, with the same bytes, digests and media types, and not much later.
 //!
 //! `./test e2e:quirks` has skopeo pull, which never changes its source in the middle of an image.
-//! `DARNER_EVERY_QUIRK=1 ./test install e2e:quirks` adds podman, containerd, Docker, crane and oras, a mirror with a seed,
-//! and the slow registries. Docker, which has mirrors for Docker Hub only, crane and oras name the mirror in the image's
-//! reference.
+//! `DARNER_EVERY_QUIRK=1 ./test install e2e:quirks` adds podman, containerd, Docker, crane and
+//! oras, a mirror with a seed, and the slow registries. Docker, which has mirrors for Docker Hub
+//! only, crane and oras name the mirror in the image's reference.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -249,7 +249,8 @@ impl QuirksFixture<'_> {
     }
 }
 
-/// The `registries.conf` for skopeo and Podman. With a mirror, it leaves no working fallback to the registry.
+/// The `registries.conf` for skopeo and Podman. With a mirror, it leaves no working fallback to the
+/// registry.
 fn registries_conf(route: &QuirkPullRoute, registry: &QuirkyRegistry) -> String {
     let (name, address) = (registry.name(), registry.address());
     match route.mirror {
@@ -263,7 +264,8 @@ fn registries_conf(route: &QuirkPullRoute, registry: &QuirkyRegistry) -> String 
     }
 }
 
-/// Checks a manifest's media type and digest for each tag and for its digest, with `HEAD` and `GET`.
+/// Checks a manifest's media type and digest for each tag and for its digest, with `HEAD` and
+/// `GET`.
 async fn check_manifest_headers(
     route: &QuirkPullRoute,
     registry: &QuirkyRegistry,

@@ -1,5 +1,5 @@
-//! The registry's answer to each client decides: situations of real registries, each with its right result. The module
-//! `comparison` draws further ones at random.
+//! The registry's answer to each client decides: situations of real registries, each with its right
+//! result. The module `comparison` draws further ones at random.
 
 mod answers;
 mod outages;
@@ -40,7 +40,8 @@ async fn registry(fill: impl FnOnce(&mut RegistryState)) -> Result<SimulatedRegi
     Ok(registry)
 }
 
-/// Makes [`VIRTUAL`] a virtual repository that shows alice `private` under [`TAG`], and others `public`.
+/// Makes [`VIRTUAL`] a virtual repository that shows alice `private` under [`TAG`], and others
+/// `public`.
 fn fill_virtual(
     state: &mut RegistryState,
     private: &Arc<SimulatedImage>,

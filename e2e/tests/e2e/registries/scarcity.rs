@@ -1,4 +1,5 @@
-//! Each layer leaves upstream once, also while the way to upstream is full or silent, or the stores are small.
+//! Each layer leaves upstream once, also while the way to upstream is full or silent, or the stores
+//! are small.
 
 use std::time::Duration;
 
@@ -11,8 +12,9 @@ use darner_e2e::wait;
 use tokio::time::sleep;
 use tokio::try_join;
 
-/// Longer than a node waits for a silent reader before it probes upstream. No multiple of the 20 s after which a reader repeats a
-/// stalled request: if upstream recovered at that moment, it would fill the abandoned connection with megabytes.
+/// Longer than a node waits for a silent reader before it probes upstream. No multiple of the 20 s
+/// after which a reader repeats a stalled request: if upstream recovered at that moment, it would
+/// fill the abandoned connection with megabytes.
 const SCARCE_FOR: Duration = Duration::from_secs(25);
 
 /// The same images, for the mirrors and for the seed.

@@ -1,5 +1,5 @@
-//! A registry with a private authority that requires a client certificate, below a path and over HTTP/2: the settings
-//! that it needs, and the errors that an operator sees when one is missing.
+//! A registry with a private authority that requires a client certificate, below a path and over
+//! HTTP/2: the settings that it needs, and the errors that an operator sees when one is missing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -59,7 +59,8 @@ fn skopeo(scene: &Scene, up: &Darner) -> Result<Skopeo> {
     Skopeo::new(scene, &format!("skopeo-{}", up.name()), NAME, &address)
 }
 
-/// Returns the registry's requests, checking that each used its path prefix, HTTP/2 and the client certificate.
+/// Returns the registry's requests, checking that each used its path prefix, HTTP/2 and the client
+/// certificate.
 fn checked_requests(strict: &StrictRegistry) -> Result<Vec<NginxRequest>> {
     let requests = strict.requests()?;
     ensure!(!requests.is_empty(), "the registry was not asked");
@@ -175,7 +176,8 @@ fn blobs_may_be_in_a_storage_without_tls() {
     });
 }
 
-/// Starts a host that accepts connections and closes them at once. Returns its URL and a connection counter.
+/// Starts a host that accepts connections and closes them at once. Returns its URL and a connection
+/// counter.
 async fn broken_host(tasks: &mut JoinSet<()>) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("https://{}/mirror", listener.local_addr()?);

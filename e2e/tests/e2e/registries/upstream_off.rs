@@ -1,4 +1,5 @@
-//! Upstream is down, refuses all requests or has lost content: every node can pull what any one node holds.
+//! Upstream is down, refuses all requests or has lost content: every node can pull what any one
+//! node holds.
 
 use std::time::Duration;
 

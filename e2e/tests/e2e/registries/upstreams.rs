@@ -1,5 +1,5 @@
-//! The path from a mirror to its registries: forward proxies, caches with a path per registry, registry mirrors, and
-//! rate limits.
+//! The path from a mirror to its registries: forward proxies, caches with a path per registry,
+//! registry mirrors, and rate limits.
 
 use anyhow::ensure;
 use darner_e2e::clients::http::TestClient;
@@ -114,7 +114,8 @@ fn a_throttled_name_costs_few_requests_and_shows_in_metrics() {
             // Never 429, which clients would retry aggressively.
             ensure!(response.status == 503, "{}", response.describe());
         }
-        // Some registries limit `HEAD` alone. Each of the three clients has a budget of eight requests.
+        // Some registries limit `HEAD` alone. Each of the three clients has a budget of eight
+        // requests.
         let requests = upstream.request_log().requests();
         let requests: Vec<_> = requests
             .iter()

@@ -1,4 +1,5 @@
-//! Carries a release to a cluster without a route, with the commands of docs/how-to/air-gapped.md as they stand.
+//! Carries a release to a cluster without a route, with the commands of docs/how-to/air-gapped.md
+//! as they stand.
 
 mod office;
 
@@ -59,7 +60,8 @@ async fn check_ends(command: Command, status: i32, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Three mirrors in a network namespace that has only loopback. The first has the default port and directory.
+/// Three mirrors in a network namespace that has only loopback. The first has the default port and
+/// directory.
 struct ClosedSite<'a> {
     scene: &'a Scene,
     system: System,

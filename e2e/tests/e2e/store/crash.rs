@@ -1,4 +1,5 @@
-//! `kill -9` during a download: no unverified content is visible afterwards, and the download resumes from disk.
+//! `kill -9` during a download: no unverified content is visible afterwards, and the download
+//! resumes from disk.
 
 use std::fs;
 use std::path::Path;
@@ -100,7 +101,8 @@ fn a_repeatedly_killed_mirror_holds_only_verified_content() {
         }
         upstream.throttle(None);
         TestClient::new(&up, NAME)?.pull(image).await?;
-        // The client gets its last byte once the digest is verified, which may be before the blob is on disk.
+        // The client gets its last byte once the digest is verified, which may be before the blob
+        // is on disk.
         let blobs = scene.path("data-up/store/blobs/sha256");
         wait::until_true("all blobs to be stored", || {
             let mut files = image.blobs.iter().map(|blob| blobs.join(blob.digest.hex()));

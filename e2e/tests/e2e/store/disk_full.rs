@@ -86,7 +86,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// `allow_cuts` allows broken connections that the client resumes, as when the disk fills up in the middle of a blob.
+/// `allow_cuts` allows broken connections that the client resumes, as when the disk fills up in the
+/// middle of a blob.
 async fn pull_on_a_small_disk(
     scene: &Scene,
     capacity: Option<&str>,

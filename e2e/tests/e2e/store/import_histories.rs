@@ -1,4 +1,5 @@
-//! No history of a cluster loses an imported image. `e2e/python/import_histories.py` has the steps, and repeats one history.
+//! No history of a cluster loses an imported image. `e2e/python/import_histories.py` has the steps,
+//! and repeats one history.
 
 use std::process::Command;
 

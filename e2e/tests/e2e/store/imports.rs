@@ -154,7 +154,8 @@ fn with_a_manager_imports_reach_later_nodes_and_outlast_their_holders() {
             ..other.clone()
         };
 
-        // Only the seed and two mirrors have the second image. Each loss is repaired before the next.
+        // Only the seed and two mirrors have the second image. Each loss is repaired before the
+        // next.
         cluster.mirrors[0].kill()?;
         cluster.manager.kill()?;
         cluster.manager.restart().await?;

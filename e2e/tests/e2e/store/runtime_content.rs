@@ -1,5 +1,5 @@
-//! A node stores one copy of a layer, and serves its containerd's content to peers. Its mirror runs as in the chart: as
-//! an unprivileged user, with a read-only mount of the content folder.
+//! A node stores one copy of a layer, and serves its containerd's content to peers. Its mirror runs
+//! as in the chart: as an unprivileged user, with a read-only mount of the content folder.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -34,8 +34,8 @@ use tokio::time::Instant;
 
 /// A mirror replaces its own copy once the runtime's file is half a minute old.
 const SETTLED: Duration = Duration::from_secs(90);
-/// The chart's init container and mirror. Arguments: the program, the data directory, containerd's data directory, a
-/// join token, and `mirror --config FILE`.
+/// The chart's init container and mirror. Arguments: the program, the data directory, containerd's
+/// data directory, a join token, and `mirror --config FILE`.
 const POD: &str = r#"
     mount -t tmpfs -o mode=755 tmpfs /run
     cd /run
@@ -89,7 +89,8 @@ impl<'a> RuntimeContentCluster<'a> {
         Ok(containerd)
     }
 
-    /// Starts the mirror `warm` beside the containerd whose data directory is `root`. Its data is in `node/data`.
+    /// Starts the mirror `warm` beside the containerd whose data directory is `root`. Its data is
+    /// in `node/data`.
     async fn warm_mirror(&self, root: &Path) -> Result<Darner> {
         self.warm_mirror_keeping_free(root, 0).await
     }
@@ -158,7 +159,8 @@ async fn metric(node: &Darner, name: &str) -> Option<f64> {
     Some(node.metrics().await.ok()?.sum(name, ""))
 }
 
-/// Waits for the bytes that the node's store takes, and the bytes that it reads from the runtime's files.
+/// Waits for the bytes that the node's store takes, and the bytes that it reads from the runtime's
+/// files.
 async fn until_held(node: &Darner, what: &str, condition: impl Fn(f64, f64) -> bool) -> Result<()> {
     wait::until_within(SETTLED, what, async || {
         let metrics = node.metrics().await.ok()?;
@@ -212,7 +214,8 @@ fn containerds_content_is_shared_and_stored_once() {
 
         containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
         containerd.pull(&after.reference(NAME)).await?;
-        // The store's own copy is no evidence: it may be gone before containerd has unpacked the image.
+        // The store's own copy is no evidence: it may be gone before containerd has unpacked the
+        // image.
         let served = metric(&warm, "darner_served_bytes_total").await;
         ensure!(
             served >= Some(size(after)),
@@ -534,7 +537,8 @@ fn a_release_that_was_pulled_past_a_stopped_mirror_outranks_the_previous_one() {
 #[ignore = "./test extended: needs root and a container runtime"]
 fn dockers_containerd_store_is_shared() {
     scene::run("runtime_content_docker", async |scene| {
-        // Only the warm mirror knows the test registry as Docker Hub, so no seed may own its repositories.
+        // Only the warm mirror knows the test registry as Docker Hub, so no seed may own its
+        // repositories.
         let rig = RuntimeContentCluster::with_seeds(scene, 0).await?;
         let image = &rig.upstream.images.tiny;
         let options = DockerdOptions {
@@ -551,7 +555,8 @@ fn dockers_containerd_store_is_shared() {
             .warm_mirror(&scene.path("docker/data/containerd/daemon"))
             .await?;
         until_offered(&warm, size(image)).await?;
-        // The new mirror knows the registry by another name, under which it must have sent the blobs too.
+        // The new mirror knows the registry by another name, under which it must have sent the
+        // blobs too.
         TestClient::new(&warm, NAME)?.pull(image).await?;
         rig.pull_from_cluster(&rig.empty_mirror("new").await?, image)
             .await
@@ -638,7 +643,8 @@ fn a_corrupt_file_reaches_no_client_and_is_reported() {
         let warm = rig.warm_mirror(containerd.root()).await?;
         until_offered(&warm, size(image)).await?;
         let layers = image.own_layers()?;
-        // The holder notices the first when it computes the piece hashes. It has those of the second, so the receiver does.
+        // The holder notices the first when it computes the piece hashes. It has those of the
+        // second, so the receiver does.
         let (unhashed, hashed) = (layers[1], layers[2]);
         let mut first = rig.empty_mirror("first").await?;
         TestClient::new(&first, NAME)?.blob(image, hashed).await?;
@@ -780,7 +786,8 @@ fn dropped_layers_are_cloned_on_btrfs() {
     keeps_dropped_layers_while_there_is_room("btrfs", true);
 }
 
-/// With `darner` and these arguments, only the mirror keeps the layers that the release's containerd pulls.
+/// With `darner` and these arguments, only the mirror keeps the layers that the release's
+/// containerd pulls.
 async fn discards(
     rig: &RuntimeContentCluster<'_>,
     release: Release,

@@ -111,7 +111,8 @@ fn a_cluster_that_began_with_a_wrong_clock_starts_with_the_right_one() {
             clock.apply_to(&mut ahead);
             Darner::start_by(scene, &format!("{role}-{round}"), role, settings, ahead).await
         };
-        // Each restart finds a certificate that is not valid yet, and the second round one that has expired.
+        // Each restart finds a certificate that is not valid yet, and the second round one that has
+        // expired.
         for round in ["first", "second"] {
             let mut manager = start_ahead("manager", round, &manager).await?;
             let mut mirror = start_ahead("mirror", round, &mirror).await?;

@@ -90,7 +90,8 @@ fn a_cold_blob_is_read_from_upstream_once() {
     });
 }
 
-/// Passes a layer through from holders with these limits on their uploads, and returns each one's share of it.
+/// Passes a layer through from holders with these limits on their uploads, and returns each one's
+/// share of it.
 async fn shares_of_holders(scene: &Scene, limits: &[&str]) -> Result<Vec<f64>> {
     let upstream = TestUpstream::start(scene).await?;
     let (cluster, small) = start(scene, &upstream, seeds(0), 1).await?;
@@ -171,7 +172,8 @@ fn a_download_fails_over_to_the_next_node_and_then_to_upstream() {
     scene::run("no_room_and_nodes_go", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let (mut cluster, _) = start(scene, &upstream, seeds(1).mirrors(1), 0).await?;
-        // Without a limit, the window and the sockets' buffers can take the whole layer before the client kills a holder.
+        // Without a limit, the window and the sockets' buffers can take the whole layer before the
+        // client kills a holder.
         let settings = mirror_settings(scene, &upstream, "small")?
             .set("store.capacity", CAPACITY)
             .set("limits.download", "2MiB/s");

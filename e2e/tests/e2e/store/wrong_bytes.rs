@@ -1,4 +1,5 @@
-//! A client ends with the right bytes or with an error, at every front door and however many requests it makes.
+//! A client ends with the right bytes or with an error, at every front door and however many
+//! requests it makes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -135,7 +136,8 @@ fn damage_on_the_disk_reaches_no_client_of_models_or_files() {
             // The damage is in the middle of the response, then in its first piece.
             for part in [0..right.len(), middle - 5..middle + 5] {
                 let path = stored_file(scene, &digest).await?;
-                // The file has its name a moment before its download ends, and a download's clients get no second check.
+                // The file has its name a moment before its download ends, and a download's clients
+                // get no second check.
                 wait::until("the end of the download", async || {
                     let response = request()
                         .ok()?
@@ -199,7 +201,8 @@ fn containerd_fails_one_pull_at_most_after_damage() {
             let image = &upstream.images.middle;
             let (reference, layer) = (image.reference(NAME), image.largest()?.digest);
             containerd.pull_as(&reference, login).await?;
-            // A manifest is checked each time; a layer that was sent unchecked is checked the next time.
+            // A manifest is checked each time; a layer that was sent unchecked is checked the next
+            // time.
             for (digest, failures) in [(image.digest, 0), (layer, 1)] {
                 containerd.remove(image, &reference).await?;
                 flip_bit(&stored_file(scene, &digest).await?)?;
@@ -265,7 +268,8 @@ fn a_preheat_keeps_no_wrong_bytes_of_the_registry() {
     });
 }
 
-/// The hub sends one wrong byte, near the start of the weights, to a node that has room for them or none.
+/// The hub sends one wrong byte, near the start of the weights, to a node that has room for them or
+/// none.
 fn resume_after_wrong_bytes(name: &str, model: &str, capacity: &str) {
     scene::run(name, async |scene| {
         let hub = ModelHub::start()?;

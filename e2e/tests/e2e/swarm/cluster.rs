@@ -9,7 +9,8 @@ use http::Method;
 
 const SEEDS: usize = 2;
 
-/// Upstream request counts for an image: the actual and the maximum count for each blob, and the reads of manifests.
+/// Upstream request counts for an image: the actual and the maximum count for each blob, and the
+/// reads of manifests.
 #[derive(Debug)]
 struct UpstreamRequestCounts {
     per_blob: Vec<(usize, usize)>,
@@ -131,8 +132,8 @@ mod timed {
     fn six_mirrors_pull_a_cold_image_at_once_and_upstream_is_read_once() {
         let two = cold_pull("cluster_of_two", seeds(SEEDS).mirrors(2));
         let six = cold_pull("cluster_of_six", seeds(SEEDS).mirrors(6));
-        // Timing decides how reads split into requests, so two runs are not comparable. The count is bounded by the
-        // content's size, not by the number of mirrors.
+        // Timing decides how reads split into requests, so two runs are not comparable. The count
+        // is bounded by the content's size, not by the number of mirrors.
         for counts in [&two, &six] {
             for (requests, limit) in &counts.per_blob {
                 assert!(

@@ -1,6 +1,6 @@
-//! The matrix of quirks along the axis "state of the cluster": whatever is wrong with other nodes, a mirror that can reach
-//! the registry serves the same content as the registry, as fresh, and not much later. Operators learn of closed ports
-//! before any pull.
+//! The matrix of quirks along the axis "state of the cluster": whatever is wrong with other nodes,
+//! a mirror that can reach the registry serves the same content as the registry, as fresh, and not
+//! much later. Operators learn of closed ports before any pull.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::{process, wait};
 use futures_util::future::try_join_all;
 
-/// Pulls directly, then through all mirrors at once. Returns the times, the waits, and the copies that the mirrors have read.
+/// Pulls directly, then through all mirrors at once. Returns the times, the waits, and the copies
+/// that the mirrors have read.
 async fn compare(
     scene: &Scene,
     layout: ClusterLayout,
@@ -136,8 +137,9 @@ mod timed {
 
     use super::*;
 
-    /// Each row has the seconds that a mirror may need to notice the fault, once for all layers. A seed that gets no
-    /// response costs a trial for each layer too, and the client requests 25 layers, three at a time.
+    /// Each row has the seconds that a mirror may need to notice the fault, once for all layers. A
+    /// seed that gets no response costs a trial for each layer too, and the client requests 25
+    /// layers, three at a time.
     macro_rules! matrix {
         ($($name:ident: $layout:expr, $fault:expr, $kind:expr, $detection:expr;)*) => {$(
             #[test]
@@ -145,7 +147,8 @@ mod timed {
                 scene::run(concat!("state_", stringify!($name)), async |scene| {
                     let (times, waits, _) = compare(scene, $layout, $fault, $kind).await?;
                     let detection = Duration::from_secs($detection);
-                    // Files have no records. A long detection is a chain of timers, each of which ends a little late.
+                    // Files have no records. A long detection is a chain of timers, each of which
+                    // ends a little late.
                     if $kind != Files {
                         waits.check(times.direct + detection * 5 / 4)?;
                     }

@@ -1,5 +1,5 @@
-//! One manager, two isolated clusters: each has its own scheduler and reads upstream once. Removing the division merges
-//! them, without a restart.
+//! One manager, two isolated clusters: each has its own scheduler and reads upstream once. Removing
+//! the division merges them, without a restart.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! A deployment without servers: mirrors find each other by gossip and share the table of holders. Also the same
-//! mirrors in a cluster that loses all its schedulers.
+//! A deployment without servers: mirrors find each other by gossip and share the table of holders.
+//! Also the same mirrors in a cluster that loses all its schedulers.
 
 use std::time::Duration;
 
@@ -22,12 +22,14 @@ const HAND_BACK_LIMIT: Duration = Duration::from_secs(10);
 const MIRRORS: usize = 8;
 /// The number of sessions while the mirrors keep the table of holders themselves.
 const SESSIONS: f64 = (MIRRORS * KEEPERS) as f64;
-/// The default number of members and duration of the idle measurement. Set DARNER_MEMBERS=30 for a full one.
+/// The default number of members and duration of the idle measurement. Set DARNER_MEMBERS=30 for a
+/// full one.
 const IDLE_MEMBERS: usize = 6;
 const IDLE_TIME: Duration = Duration::from_secs(4);
 /// The largest CPU share of an idle member in a debug build.
 const MAX_CPU_SHARE: f64 = 0.05;
-/// In bytes per second; slow enough to inject a failure in the middle of a pull, and for two cores to serve all mirrors.
+/// In bytes per second; slow enough to inject a failure in the middle of a pull, and for two cores
+/// to serve all mirrors.
 const SLOW_RATE: u64 = 2 << 20;
 
 async fn wait_for_full_membership(mirrors: &[Darner]) -> Result<()> {

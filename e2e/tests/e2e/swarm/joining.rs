@@ -1,4 +1,5 @@
-//! Hosts that are network namespaces with the default ports: `darner up`, a login, `darner join`, and their addresses.
+//! Hosts that are network namespaces with the default ports: `darner up`, a login, `darner join`,
+//! and their addresses.
 
 use std::process::Command;
 
@@ -51,7 +52,8 @@ fn a_second_host_joins_with_the_printed_command_and_pulls_from_the_first() {
         let [first, second] = hosts.each_ref().map(TestProcess::id);
         let cable = format!("ip link add wire type veth peer name wire netns {second}");
         process::run(shell(first, &cable)?).await?;
-        // Each host also has a lower address that the other cannot reach, like that of a bridge for containers.
+        // Each host also has a lower address that the other cannot reach, like that of a bridge for
+        // containers.
         for (host, number) in [(first, 1), (second, 2)] {
             let setup = format!(
                 "ip address add 10.0.{number}.1/32 dev lo; ip address add 10.9.0.{number}/24 dev wire; ip link set wire up"

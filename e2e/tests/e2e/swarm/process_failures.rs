@@ -16,7 +16,8 @@ use http::Method;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout};
 
-/// The time limit for a small image of 8 blobs after any failure: a timeout must not repeat for each blob.
+/// The time limit for a small image of 8 blobs after any failure: a timeout must not repeat for
+/// each blob.
 const PULL_LIMIT: Duration = Duration::from_secs(6);
 /// A local connection that takes longer than this is stuck in the backlog.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -64,8 +65,8 @@ fn a_seed_is_killed_and_only_what_it_alone_held_is_read_again() {
     });
 }
 
-/// A port that neither accepts nor refuses connections, as behind a firewall: its backlog is full. The returned values
-/// keep it so until dropped.
+/// A port that neither accepts nor refuses connections, as behind a firewall: its backlog is full.
+/// The returned values keep it so until dropped.
 async fn silent_port() -> Result<(SocketAddr, TcpListener, Vec<TcpStream>)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind("127.0.0.1:0".parse()?)?;

@@ -1,4 +1,5 @@
-//! Edge sites behind slow links read through a relay: each layer leaves the registry once, and only its changes cross a link.
+//! Edge sites behind slow links read through a relay: each layer leaves the registry once, and only
+//! its changes cross a link.
 
 use std::fs;
 use std::path::PathBuf;
@@ -101,7 +102,8 @@ impl<'a> RelayScene<'a> {
         .await
     }
 
-    /// The response to a request for the new layer by a node that has the relay's key, and proves these keys of blobs.
+    /// The response to a request for the new layer by a node that has the relay's key, and proves
+    /// these keys of blobs.
     async fn ask(&self, kind: &Value, keys: &[&BlobKey]) -> Result<String> {
         let own = RelayKeys::follow(
             &self.scene.path("relay.key"),

@@ -1,4 +1,5 @@
-//! A scheduler dies or is added in the middle of a pull. No download restarts, and nothing is read twice.
+//! A scheduler dies or is added in the middle of a pull. No download restarts, and nothing is read
+//! twice.
 
 use anyhow::Result;
 use darner_e2e::cluster::interrupted_pull::{pull_while, start, wait_for_partial_pull};

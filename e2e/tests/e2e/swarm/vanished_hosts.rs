@@ -119,7 +119,8 @@ impl SchedulerObserver {
         }
     }
 
-    /// Checks that `host`, which vanished at `since`, disappears from all replies in time and does not return.
+    /// Checks that `host`, which vanished at `since`, disappears from all replies in time and does
+    /// not return.
     async fn check_disappears(&mut self, host: &str, since: Instant) -> Result<()> {
         let after = self
             .until(since, "the host is still listed", |all| !all.names(host))

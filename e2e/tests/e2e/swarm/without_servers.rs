@@ -69,8 +69,8 @@ mod timed {
             pulled?;
             let (took, slowest) = took?;
             println!("out of all answers after {took:?}; the slowest answer took {slowest:?}");
-            // A machine that delays lookups delays the member's own steps as much: detecting the closed port, waiting,
-            // and checking again.
+            // A machine that delays lookups delays the member's own steps as much: detecting the
+            // closed port, waiting, and checking again.
             let limit = REMOVAL_LIMIT + 3 * slowest;
             ensure!(
                 took < limit,

@@ -1,5 +1,5 @@
-//! The settings that a cluster can give a registry. Each is declared once: as a field of the API, as a flag of
-//! `darner cluster registry`, and as a field of the console's form.
+//! The settings that a cluster can give a registry. Each is declared once: as a field of the API,
+//! as a flag of `darner cluster registry`, and as a field of the console's form.
 
 use std::time::Duration;
 

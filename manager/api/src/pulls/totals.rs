@@ -1,8 +1,9 @@
 //! Sums over a period: the traffic that was saved, and the pulls that bypassed the mirror. Pure.
 //!
-//! Without Darner, every byte that a client gets leaves a registry and enters the client's zone. The saving is that
-//! amount less what nodes did read, apart from preheats: a preheat that no client has used would cancel what pulls have saved.
-//! [`TrafficSums::with_preheats`] decides the saving.
+//! Without Darner, every byte that a client gets leaves a registry and enters the client's zone.
+//! The saving is that amount less what nodes did read, apart from preheats: a preheat that no
+//! client has used would cancel what pulls have saved. [`TrafficSums::with_preheats`] decides the
+//! saving.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -399,7 +400,8 @@ fn pulls_text(total: TrafficSums, period: &str) -> String {
         (saved @ 1.., Some(ratio)) => format!("{} ({:.1} %)", size_text(saved), ratio * 100.0),
         _ => "nothing".to_owned(),
     };
-    // Not set off against the saving: a cloud may bill these bytes, and not those from its own registry.
+    // Not set off against the saving: a cloud may bill these bytes, and not those from its own
+    // registry.
     let zones = match total.cross_zone_bytes {
         0 => String::new(),
         crossed => format!("; {} crossed zones between nodes", size_text(crossed)),

@@ -1,7 +1,7 @@
 //! Compares the waits of pods with and without fast unpacking. Pure.
 //!
-//! Images differ in size, so the waits count per GB of compressed layers. They are divided as sums, since the fixed cost of a
-//! small image would otherwise decide.
+//! Images differ in size, so the waits count per GB of compressed layers. They are divided as sums,
+//! since the fixed cost of a small image would otherwise decide.
 
 use darner_proto_reports::pulls::{PullOutcome, PullRecord};
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! A pull and a disk as the API shows them, each with its explanation in one line, and the words that the console and
-//! the command line share. Pure.
+//! A pull and a disk as the API shows them, each with its explanation in one line, and the words
+//! that the console and the command line share. Pure.
 
 use bytesize::ByteSize;
 use chrono::DateTime;

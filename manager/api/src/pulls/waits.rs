@@ -1,4 +1,5 @@
-//! How long pods waited for their images, by the kubelets' events. Every time here was measured. Pure.
+//! How long pods waited for their images, by the kubelets' events. Every time here was measured.
+//! Pure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

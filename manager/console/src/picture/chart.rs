@@ -16,7 +16,8 @@ const MAX_STEPS: i64 = 90;
 /// The interval of the history's points.
 const MIN_STEP_MS: i64 = 5000;
 const MIN_RANGE_MS: i64 = 60_000;
-/// A fitted range leaves out rates below this fraction of the highest, such as those of checks of tags.
+/// A fitted range leaves out rates below this fraction of the highest, such as those of checks of
+/// tags.
 const NOISE_DIVISOR: u64 = 1000;
 
 #[derive(Debug, Clone, Copy, Deserialize)]
@@ -74,7 +75,8 @@ impl<const N: usize> ChartSteps<N> {
         ))
     }
 
-    /// Steps begin at multiples of their length, so that past values stay as they are while time passes.
+    /// Steps begin at multiples of their length, so that past values stay as they are while time
+    /// passes.
     fn new(points: &[Point<N>], end: i64, length: i64) -> Self {
         let divide_up = |ms: i64, unit: i64| (ms + unit - 1) / unit;
         let step = divide_up(length, MAX_STEPS * MIN_STEP_MS) * MIN_STEP_MS;
@@ -166,7 +168,8 @@ pub(crate) fn chart<const N: usize>(
     }
 }
 
-/// Equal columns over a plot. The one under the pointer shows its time and values, without a script.
+/// Equal columns over a plot. The one under the pointer shows its time and values, without a
+/// script.
 pub(crate) fn hover_values<const N: usize>(
     lines: [(&str, Traffic); N],
     columns: impl ExactSizeIterator<Item = (String, [String; N])>,

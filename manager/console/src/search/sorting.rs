@@ -1,4 +1,5 @@
-//! Sorts a whole list by a column: `?order=size`, or `?order=-size` for the largest first. `after` then counts rows.
+//! Sorts a whole list by a column: `?order=size`, or `?order=-size` for the largest first. `after`
+//! then counts rows.
 
 use axum::http::Uri;
 use darner_api::page::List;
@@ -85,7 +86,8 @@ impl ListAddress {
         )
     }
 
-    /// Sorts a list if it has the requested column, and returns whether it has. A page may have several lists.
+    /// Sorts a list if it has the requested column, and returns whether it has. A page may have
+    /// several lists.
     fn sort<T>(&self, table: &ConsoleTable<'_, T>, all: &mut [T]) -> bool {
         for (head, column) in table.heads.iter().zip(&table.columns) {
             match (&column.sort_key, self.is_descending_by(head.name)) {

@@ -1,5 +1,6 @@
-//! Draws a rollout: the registry and the seeds on the left, and a row for each zone. An arrow's width follows its rate, or its
-//! bytes once the rollout has ended. Each zone also has its arrows as a list, for phones and screen readers.
+//! Draws a rollout: the registry and the seeds on the left, and a row for each zone. An arrow's
+//! width follows its rate, or its bytes once the rollout has ended. Each zone also has its arrows
+//! as a list, for phones and screen readers.
 
 use darner_api::pulls::views::duration_text;
 use darner_manager::sort;
@@ -243,8 +244,8 @@ fn seeds(rollout: &SwarmRollout) -> Markup {
     }
 }
 
-/// The arrows from the registry and the seeds to the zones, whose rows have equal heights. The lines stretch with the page; their
-/// heads and labels do not.
+/// The arrows from the registry and the seeds to the zones, whose rows have equal heights. The
+/// lines stretch with the page; their heads and labels do not.
 fn fan(inflows: &[SourceBytes], scale: ArrowScale) -> Markup {
     let arrows = inflows.iter().enumerate().flat_map(|(row, inflow)| {
         let y = |within: usize| (row * 100 + within) / inflows.len();
@@ -273,7 +274,8 @@ fn fan(inflows: &[SourceBytes], scale: ArrowScale) -> Markup {
     }
 }
 
-/// A loop for what a zone's nodes send to each other, and an arrow for what they get from other zones.
+/// A loop for what a zone's nodes send to each other, and an arrow for what they get from other
+/// zones.
 fn peer_arrows(inflow: SourceBytes, scale: ArrowScale) -> Markup {
     let arrows = [
         (

@@ -1,7 +1,9 @@
-//! Joins records of pulls into a rollout: the pulls of one image that follow each other without a long pause. Pure.
+//! Joins records of pulls into a rollout: the pulls of one image that follow each other without a
+//! long pause. Pure.
 //!
-//! A pause may last ten minutes. Pulls on a single node replace a rollout only after 300 of them. The size of a running
-//! pull is an estimate, because a runtime does not say which layers it will request.
+//! A pause may last ten minutes. Pulls on a single node replace a rollout only after 300 of them.
+//! The size of a running pull is an estimate, because a runtime does not say which layers it will
+//! request.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -80,8 +82,8 @@ fn end_of(record: &PullRecord) -> u64 {
     record.started_ms.saturating_add(record.duration_ms)
 }
 
-/// The rollout to show, and the start of its latest pull: the largest that runs, else the last. A pull on a single node does
-/// not displace a rollout to several.
+/// The rollout to show, and the start of its latest pull: the largest that runs, else the last. A
+/// pull on a single node does not displace a rollout to several.
 pub(super) fn choose<'a>(pulls: impl Iterator<Item = &'a SizedPull>) -> Option<(RolloutKey, u64)> {
     let images = sort::groups(pulls.filter_map(|it| Some((key_of(&it.view.record)?, it))));
     let ranked = images.into_iter().filter_map(|(key, pulls)| {
@@ -201,8 +203,8 @@ impl SwarmRollout {
         }
     }
 
-    /// The bytes or the rate of the one copy that passes through the seeds. A seed keeps no record of what it reads for
-    /// mirrors, but it is at least as far as the furthest of them.
+    /// The bytes or the rate of the one copy that passes through the seeds. A seed keeps no record
+    /// of what it reads for mirrors, but it is at least as far as the furthest of them.
     pub(super) fn through_seeds(&self, amount: fn(&PullingNode) -> SourceBytes) -> u64 {
         let furthest = self.mirrors().max_by_key(|it| from_nodes(it.bytes));
         let passed_on = furthest.map_or(0, |it| from_nodes(amount(it)));

@@ -1,4 +1,5 @@
-//! Checks the access decisions of every route and page against `access.txt`, which explains its columns.
+//! Checks the access decisions of every route and page against `access.txt`, which explains its
+//! columns.
 
 use std::collections::BTreeSet;
 

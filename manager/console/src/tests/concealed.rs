@@ -24,8 +24,8 @@ use super::*;
 /// It is a part of every private name.
 const CANARY: &str = "canary";
 
-/// A node holds a public and a private image. Everything that can name them does, and also names an image that no node
-/// holds. Returns the id of the job.
+/// A node holds a public and a private image. Everything that can name them does, and also names an
+/// image that no node holds. Returns the id of the job.
 async fn fixture() -> (ApiFixture, String) {
     let fixture = with_pages(&[("one", MemberRole::Mirror)]).await;
     let images = vec![

@@ -1,7 +1,8 @@
 //! Parses the kubelet's `Pulled` events. Any tenant that may create events can forge one. Pure.
 //!
-//! The messages are those of `pkg/kubelet/images/image_manager.go`, from Kubernetes 1.26 on. The first time is the runtime's
-//! pull, and the second includes the kubelet's queue. Later versions append the image's size.
+//! The messages are those of `pkg/kubelet/images/image_manager.go`, from Kubernetes 1.26 on. The
+//! first time is the runtime's pull, and the second includes the kubelet's queue. Later versions
+//! append the image's size.
 
 use chrono::DateTime;
 use darner_proto::id::HostId;

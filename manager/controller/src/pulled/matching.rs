@@ -1,7 +1,8 @@
 //! Finds the record of the pull that a kubelet has reported, and divides the pod's wait. Pure.
 //!
-//! An event counts only if the node's mirror has a record of the same image within the event's time, or if that mirror was
-//! not ready. The kubelet and the mirror share the node's clock. An event can arrive before the record, so it is tried again.
+//! An event counts only if the node's mirror has a record of the same image within the event's
+//! time, or if that mirror was not ready. The kubelet and the mirror share the node's clock. An
+//! event can arrive before the record, so it is tried again.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -24,7 +25,8 @@ const MAX_QUEUED: usize = 8192;
 const MAX_QUEUED_OF_NAMESPACE: usize = MAX_QUEUED / 2;
 /// A new watch repeats the events of the last hour.
 const MAX_AGE_MS: u64 = 10 * 60_000;
-/// How far a node's clock may be ahead. An event from the future would be there before the real one.
+/// How far a node's clock may be ahead. An event from the future would be there before the real
+/// one.
 const MAX_CLOCK_LEAD_MS: u64 = 10_000;
 /// By then a ready mirror has reported the pull.
 const REPORT_TIME: Duration = Duration::from_secs(15);
@@ -178,8 +180,8 @@ fn is_early(pull: &KubeletPull, mirror: MirrorStart) -> bool {
         && mirror.ready_ms.is_none_or(|ms| started_ms < ms + SECOND_MS)
 }
 
-/// A node downloads an image once for all its pods. So further pods, a repeated event and a second manager get the same id,
-/// and add no second record.
+/// A node downloads an image once for all its pods. So further pods, a repeated event and a second
+/// manager get the same id, and add no second record.
 fn early_record(pull: &KubeletPull, mirror: MirrorStart) -> PullRecord {
     let KubeletPull { node, image, .. } = pull;
     let hash = Digest::sha256(format!("{node} {image} {}", mirror.created_ms).as_bytes());
@@ -215,7 +217,8 @@ fn early_record(pull: &KubeletPull, mirror: MirrorStart) -> PullRecord {
 fn new_wait(pull: &KubeletPull, record: PullRecord) -> NewWait {
     let is_served = record.outcome == PullOutcome::Complete;
     let download_ms = is_served.then(|| last_byte_ms(&record).min(pull.pull_ms));
-    // The runtime's other time lies on both sides of the download. What cannot have come after it was a queue too.
+    // The runtime's other time lies on both sides of the download. What cannot have come after it
+    // was a queue too.
     let after_download_ms = download_ms.map(|ms| {
         let at_most = (pull.ended_ms + SECOND_MS).saturating_sub(record.started_ms + ms);
         (pull.pull_ms - ms).min(at_most)

@@ -42,7 +42,8 @@ fn reported_figures(store: u64, upstream: u64) -> Figures {
     }
 }
 
-/// Stores the nodes' counters, and a node's report that it has served bytes from its store, and read bytes from Docker Hub.
+/// Stores the nodes' counters, and a node's report that it has served bytes from its store, and
+/// read bytes from Docker Hub.
 async fn store_traffic(
     fixture: &ApiFixture,
     node: MemberKey,

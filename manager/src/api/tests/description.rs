@@ -1,4 +1,5 @@
-//! Derives the OpenAPI description from the operations, and compares it with the one that the API serves.
+//! Derives the OpenAPI description from the operations, and compares it with the one that the API
+//! serves.
 
 use darner_api::problem::ProblemDocument;
 use utoipa::openapi::security::{

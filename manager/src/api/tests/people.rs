@@ -101,7 +101,8 @@ async fn a_session_changes_things_only_from_its_own_pages() {
 async fn guessing_passwords_becomes_slow_for_names_that_exist_or_not() {
     let fixture = ApiFixture::with(&[]).await;
     for name in ["viewer", "nobody"] {
-        // However slow the machine is, at some point a wait is long enough for the next request too.
+        // However slow the machine is, at some point a wait is long enough for the next request
+        // too.
         let mut guesses = 0;
         loop {
             let (head, _) = fixture.log_in(name, "wrong").await;

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use super::*;
 
 const NODE: &str = "ip-10-0-0-1";
-/// The token of a cluster before Kubernetes 1.30. Any other token is the UID of the Node that it was issued for.
+/// The token of a cluster before Kubernetes 1.30. Any other token is the UID of the Node that it
+/// was issued for.
 const WITHOUT_UID: &str = "without-uid";
 const EXPIRED: &str = "expired";
 

@@ -27,8 +27,8 @@ impl ClockOffset {
         Ok(Self::between(asked, theirs, clock()))
     }
 
-    /// The database read its clock at some time between question and answer. The smallest offset that explains the
-    /// reading is taken, because a slow answer is no evidence of a wrong clock.
+    /// The database read its clock at some time between question and answer. The smallest offset
+    /// that explains the reading is taken, because a slow answer is no evidence of a wrong clock.
     fn between(asked: i64, theirs: i64, answered: i64) -> Self {
         let own = theirs.max(asked).min(answered);
         let seconds = (own - theirs).saturating_add(500).div_euclid(1000);

@@ -1,4 +1,5 @@
-//! Groups the reports of one cluster by repository, and derives the settings of a new node from those of the mirrors. Pure.
+//! Groups the reports of one cluster by repository, and derives the settings of a new node from
+//! those of the mirrors. Pure.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub(super) struct ClusterReports<'a> {
     nodes: Vec<&'a ForecastNode>,
     /// Reports with each set of settings that a new node may have.
     settings: Vec<&'a OutageReport>,
-    /// A node that is up for each way in which runtimes are set up. Under `darner up`, a seed has runtimes too.
+    /// A node that is up for each way in which runtimes are set up. Under `darner up`, a seed has
+    /// runtimes too.
     runtimes: Vec<(&'a HostId, &'a OutageReport)>,
     /// The nodes that are up, and may know more than the manager has heard.
     silent: Vec<&'a ForecastNode>,
@@ -93,7 +95,8 @@ impl<'a> ClusterReports<'a> {
         }
     }
 
-    /// Covers the repositories with `part` in their names. If that is empty, it also covers the images without a name.
+    /// Covers the repositories with `part` in their names. If that is empty, it also covers the
+    /// images without a name.
     pub(super) fn forecast(&self, part: &str) -> Vec<NameForecast> {
         let mut repositories = HashMap::<&Repository, Vec<NodeStanding<'_>>>::new();
         let (mut has_part, mut unnamed) = (HashMap::new(), BTreeSet::new());

@@ -45,7 +45,8 @@ pub(super) struct ImageCover {
 }
 
 impl<'a> MergedImage<'a> {
-    /// Adds the equal copies of `nodes` nodes. `answers` says whether they would answer for the repository at all.
+    /// Adds the equal copies of `nodes` nodes. `answers` says whether they would answer for the
+    /// repository at all.
     pub(super) fn add(
         &mut self,
         image: &'a ImageStanding,

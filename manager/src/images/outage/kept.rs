@@ -1,4 +1,5 @@
-//! A node's report in the form in which the manager keeps it. Only its times are its own; the rest is shared with other nodes. Pure.
+//! A node's report in the form in which the manager keeps it. Only its times are its own; the rest
+//! is shared with other nodes. Pure.
 
 use std::collections::HashSet;
 use std::mem::take;

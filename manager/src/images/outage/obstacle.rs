@@ -4,7 +4,8 @@ use darner_api::outage::OutageCause;
 
 use super::NameForecast;
 
-/// Finer than the API's [`OutageCause`], whose values scripts compare. [`Obstacle::explain`] describes each.
+/// Finer than the API's [`OutageCause`], whose values scripts compare. [`Obstacle::explain`]
+/// describes each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Blocked,

@@ -1,7 +1,7 @@
 //! Predicts a new node's pulls from one repository. Pure.
 //!
-//! An import comes first. Otherwise [`choose_tag`] picks a tag's image from the nodes' claims, as it does for a pull, and the
-//! nodes together must be able to give out all of that image.
+//! An import comes first. Otherwise [`choose_tag`] picks a tag's image from the nodes' claims, as
+//! it does for a pull, and the nodes together must be able to give out all of that image.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -280,7 +280,8 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
         }
     }
 
-    /// Adds what holds for any name: blocks, preloaded images, the runtimes' settings, and the nodes that are silent or down.
+    /// Adds what holds for any name: blocks, preloaded images, the runtimes' settings, and the
+    /// nodes that are silent or down.
     fn conclude(
         &self,
         reference: Reference,
@@ -299,7 +300,8 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
             || records
                 .iter()
                 .any(|it| it.node.is_up && it.tag.shared.is_blocked);
-        // No registry has sent or refused such an image, which is therefore not known to be private.
+        // No registry has sent or refused such an image, which is therefore not known to be
+        // private.
         let preloaded = image
             .filter(|_| kind == Private && self.refused_ms.is_none())
             .map_or(0, |it| it.preloaded);
@@ -336,7 +338,8 @@ impl<'c, 'a> RepositoryReports<'c, 'a> {
 }
 
 impl NodeRecord<'_> {
-    /// Keeps the two newest of records that differ only in their times: two nodes vouch as well as thousands.
+    /// Keeps the two newest of records that differ only in their times: two nodes vouch as well as
+    /// thousands.
     fn add_to(self, records: &mut Vec<Self>) {
         let origin = |it: &Self| (it.kind, it.is_expired, it.node.is_up, it.node.is_seed());
         let times = |it: &Self| (it.tag.confirmed_ms, it.tag.renewed_ms);

@@ -1,8 +1,9 @@
 //! The state machine of all pins. Pure.
 //!
-//! A node gets an order for a pinned image when the pin first selects it, when another node has found that the tag has
-//! moved, and once an hour, since its store or its runtime may have evicted the image. In each of the pin's intervals one
-//! node checks the tag for all. Nothing here is stored: an order for what a node already has downloads nothing.
+//! A node gets an order for a pinned image when the pin first selects it, when another node has
+//! found that the tag has moved, and once an hour, since its store or its runtime may have evicted
+//! the image. In each of the pin's intervals one node checks the tag for all. Nothing here is
+//! stored: an order for what a node already has downloads nothing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroU64;
@@ -296,7 +297,8 @@ impl BoardPin {
 
 impl PinnedImage {
     fn new(now: u64, mut item: JobItem) -> Self {
-        // Attempts count from the time, so that no order or pod from before a restart passes for a new one.
+        // Attempts count from the time, so that no order or pod from before a restart passes for a
+        // new one.
         item.attempt = u32::try_from(now / 100 % (1 << 31)).unwrap_or(0);
         item.reset();
         Self {
@@ -345,7 +347,8 @@ impl PinnedImage {
         if self.item.state != ItemState::Done || self.found == self.digest {
             return;
         }
-        // Only a change on the node itself counts, so nodes that disagree do not wake each other for ever.
+        // Only a change on the node itself counts, so nodes that disagree do not wake each other
+        // for ever.
         self.digest.clone_from(&self.found);
         if self.digest.is_some() && self.digest != tag.digest {
             if tag.digest.is_some() {

@@ -4,7 +4,8 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// Each node sends two keep-alives, the second with reports. The time for one should not grow with the job.
+/// Each node sends two keep-alives, the second with reports. The time for one should not grow with
+/// the job.
 #[test]
 #[ignore = "a measurement"]
 fn cost_of_keep_alives() {

@@ -6,7 +6,8 @@ use super::*;
 use crate::figures::{MAX_REGISTRIES, NodeCounterTracker};
 use crate::pulls::record_rows::RUNNING_EXPIRY_MS;
 
-/// Pulls, and the MiB to clients and from registries, on which the savings, the registries and the nodes must agree.
+/// Pulls, and the MiB to clients and from registries, on which the savings, the registries and the
+/// nodes must agree.
 async fn counted(history: &PullHistory) -> [u64; 3] {
     let total = savings(history).await.total;
     for scope in [TrafficScope::Registries, TrafficScope::Nodes] {
@@ -24,7 +25,8 @@ async fn counted(history: &PullHistory) -> [u64; 3] {
     ]
 }
 
-/// The node has downloaded `fetched` MiB, and its client has got `served` MiB. The pull is still running.
+/// The node has downloaded `fetched` MiB, and its client has got `served` MiB. The pull is still
+/// running.
 fn running(fetched: u64, served: u64) -> MemberReport {
     let from_registry = |mib| SourceBytes::of(ByteSource::Registry, mib * MIB);
     let (key, mut report) = report("a", 1, vec![record(1, "r.test/app")]);

@@ -13,8 +13,9 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 /// Small enough to stay in the processor's cache until it is encrypted.
 const PART: usize = 128 << 10;
-/// Where a part starts in its buffer. Buffers start at a page, and TLS copies each record to five bytes after a page.
-/// Some AMD processors copy 25 times slower if, within a page, the target lies just after the source.
+/// Where a part starts in its buffer. Buffers start at a page, and TLS copies each record to five
+/// bytes after a page. Some AMD processors copy 25 times slower if, within a page, the target lies
+/// just after the source.
 const PART_OFFSET: usize = 2 << 10;
 /// Unused buffers that are kept.
 const MAX_FREE: usize = 16;
@@ -88,9 +89,11 @@ fn read_resident(part: &FileSpan, bytes: &mut [u8]) -> io::Result<bool> {
             }
             Ok(read) => got += read,
             Err(Errno::INTR) => {}
-            // Some file systems, such as tmpfs, cannot tell. There, `FileSpan::warm` has just loaded the span.
+            // Some file systems, such as tmpfs, cannot tell. There, `FileSpan::warm` has just
+            // loaded the span.
             Err(Errno::OPNOTSUPP) if !flags.is_empty() => flags = ReadWriteFlags::empty(),
-            // Not in the page cache, or a disk error: the blocking read distinguishes them, and withdraws unreadable content.
+            // Not in the page cache, or a disk error: the blocking read distinguishes them, and
+            // withdraws unreadable content.
             Err(_) => return Ok(false),
         }
     }

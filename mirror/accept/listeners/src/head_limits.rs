@@ -1,7 +1,7 @@
 //! Limits on the head of a request.
 //!
-//! The HTTP library refuses a head without saying why. So it accepts somewhat more than these limits, and the refusal
-//! here names them.
+//! The HTTP library refuses a head without saying why. So it accepts somewhat more than these
+//! limits, and the refusal here names them.
 
 use axum::body::Body;
 use darner_mirror_limits::requests::{MAX_HEAD_BYTES, MAX_HEADERS};

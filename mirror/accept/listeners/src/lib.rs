@@ -1,8 +1,9 @@
 //! HTTP listeners: accept connections, and limit their number and duration. The axum
 //! router of an [`HttpServer`] answers the requests; [`sendfile`] sends the contents of files.
 //!
-//! The listeners use hyper without `axum::serve`, because of `sendfile`. They use neither the limits nor the timeouts
-//! of tower: those end with a response's headers, and a mirror's must last until the body is sent.
+//! The listeners use hyper without `axum::serve`, because of `sendfile`. They use neither the
+//! limits nor the timeouts of tower: those end with a response's headers, and a mirror's must last
+//! until the body is sent.
 
 mod buffered_body;
 mod head_limits;
@@ -91,7 +92,8 @@ async fn closing(server: &HttpServer, shutdown: &ProcessShutdown) {
     }
 }
 
-/// Accepts connections until the process drains and the server has finished. Open connections continue as tasks of `shutdown`.
+/// Accepts connections until the process drains and the server has finished. Open connections
+/// continue as tasks of `shutdown`.
 async fn accept(
     listener: TcpPort,
     server: Arc<HttpServer>,
@@ -449,8 +451,8 @@ impl Drop for HoldUntilSent {
     }
 }
 
-/// A request extension: while it exists, the connection has no timeout for requests. For tunnels, which a full listener
-/// may still replace.
+/// A request extension: while it exists, the connection has no timeout for requests. For tunnels,
+/// which a full listener may still replace.
 #[derive(Debug, Clone)]
 pub struct KeptOpen(#[expect(dead_code, reason = "held, never looked at")] Arc<ResponseInProgress>);
 

@@ -2,20 +2,20 @@
 //! process.
 //!
 //! The HTTP server takes a body as [`Bytes`] and passes slices of them to the connection. Here
-//! these slices are *placeholders*: regions of one buffer whose contents are never read. A queue beside
-//! the HTTP server records which bytes of which file each placeholder stands for. A [`BodyOutlet`] fills it,
-//! and the [`PlainConnection`] takes from it.
+//! these slices are *placeholders*: regions of one buffer whose contents are never read. A queue
+//! beside the HTTP server records which bytes of which file each placeholder stands for. A
+//! [`BodyOutlet`] fills it, and the [`PlainConnection`] takes from it.
 //!
 //! These conditions must hold:
 //!
-//! - *A placeholder is never sent.* Only the outlet of a connection creates placeholders, and only the outlet
-//!   of a [`PlainConnection`] does. The server must not copy bodies into its own buffers. It does
-//!   not for a connection with vectored writes; if it did, it would use the plain write, which
-//!   fails while placeholders are queued. A test sends through the real server.
-//! - *Each placeholder is sent from its own span.* A connection answers one request at a time and keeps
-//!   the order of bodies. Placeholders that are queued at the same time are different regions of the
-//!   buffer. If a slice is not at the position that the front of the queue expects, the connection
-//!   is closed instead of sending wrong bytes.
+//! - *A placeholder is never sent.* Only the outlet of a connection creates placeholders, and only
+//!   the outlet of a [`PlainConnection`] does. The server must not copy bodies into its own
+//!   buffers. It does not for a connection with vectored writes; if it did, it would use the plain
+//!   write, which fails while placeholders are queued. A test sends through the real server.
+//! - *Each placeholder is sent from its own span.* A connection answers one request at a time and
+//!   keeps the order of bodies. Placeholders that are queued at the same time are different regions
+//!   of the buffer. If a slice is not at the position that the front of the queue expects, the
+//!   connection is closed instead of sending wrong bytes.
 //! - *The length is as announced.* If a file ends early, the connection is closed. If a body is
 //!   longer than its `Content-Length`, a span is left in the queue, on which the next one fails.
 //! - *The bytes do not change while they are sent.* The kernel refers to the file's own pages until
@@ -43,8 +43,8 @@ use tokio::net::TcpStream;
 
 use super::buffered_body::BufferPool;
 
-/// The size of all placeholders of one connection. The server takes a new frame only when most of the
-/// last one was sent, so there are at most two spans at a time.
+/// The size of all placeholders of one connection. The server takes a new frame only when most of
+/// the last one was sent, so there are at most two spans at a time.
 const PLACEHOLDER_BYTES: usize = 4 * MAX_SPAN as usize;
 /// After this many bytes, a connection whose client reads fast yields to the others, so that
 /// clients that request the same content get it at about the same time.

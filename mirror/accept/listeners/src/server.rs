@@ -19,21 +19,23 @@ use crate::metrics::ListenMetrics;
 pub struct HttpServer {
     /// The name in metrics and logs.
     pub name: &'static str,
-    /// Each request has a [`BodyOutlet`](crate::BodyOutlet), a [`ClientAddress`](crate::ClientAddress), a `PeerCaller` and an
-    /// `Option<TlsSessionId>` as extensions. A handler must itself limit the time for reading a request's body.
+    /// Each request has a [`BodyOutlet`](crate::BodyOutlet), a
+    /// [`ClientAddress`](crate::ClientAddress), a `PeerCaller` and an `Option<TlsSessionId>` as
+    /// extensions. A handler must itself limit the time for reading a request's body.
     pub routes: Router,
     pub security: ListenerSecurity,
-    /// A further connection replaces an idle one. If none is idle it is closed, so that its client falls back to another
-    /// source.
+    /// A further connection replaces an idle one. If none is idle it is closed, so that its client
+    /// falls back to another source.
     pub max_connections: usize,
     /// A client that reads nothing for this long is disconnected.
     pub stall_timeout: Duration,
     /// Limit on unsent bytes in the socket buffer; `None` for the system's default.
     pub max_unsent_bytes: Option<u32>,
-    /// Names a request's span, or returns `None` if it gets no span. Without this, all spans have the listener's name.
+    /// Names a request's span, or returns `None` if it gets no span. Without this, all spans have
+    /// the listener's name.
     pub operation: Option<fn(&Request) -> Option<&'static str>>,
-    /// Completes when clients need no further request to finish what they have begun. A process that drains keeps the
-    /// listener and its connections open until then.
+    /// Completes when clients need no further request to finish what they have begun. A process
+    /// that drains keeps the listener and its connections open until then.
     pub finished: Box<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
 }
 

@@ -97,7 +97,8 @@ enum ExpectedInput {
     Nothing,
 }
 
-/// Fails with [`io::ErrorKind::TimedOut`] if the client is too slow, or its slot was given to another connection.
+/// Fails with [`io::ErrorKind::TimedOut`] if the client is too slow, or its slot was given to
+/// another connection.
 #[derive(Debug)]
 pub(super) struct TimedStream<S> {
     inner: S,

@@ -6,8 +6,9 @@
 //! | [`metrics`] | counts each response that has a [`RequestKind`](metrics::RequestKind), and passes its progress to its pull's observer |
 //! | [`stopping`] | finishes the layers that clients have begun, while the mirror stops |
 //!
-//! A handler describes its response with such extensions. Unlike tower's own layers, these last until a body is sent.
-//! Each handler waits for its own permit from [`admission`], which limits the requests that are served at once.
+//! A handler describes its response with such extensions. Unlike tower's own layers, these last
+//! until a body is sent. Each handler waits for its own permit from [`admission`], which limits the
+//! requests that are served at once.
 
 pub mod access_log;
 pub mod admission;

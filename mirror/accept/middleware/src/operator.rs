@@ -18,7 +18,8 @@ use url::Host;
 
 use crate::refusal::TextRefusal;
 
-/// The hash of the `Authorization` header with the token in the data directory. Hashes are compared in constant time.
+/// The hash of the `Authorization` header with the token in the data directory. Hashes are compared
+/// in constant time.
 #[derive(Debug, Clone, Copy)]
 pub struct OperatorToken(Option<blake3::Hash>);
 

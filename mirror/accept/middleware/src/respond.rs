@@ -1,4 +1,5 @@
-//! Answers a `GET` or `HEAD` for a blob or a file: conditions, ranges and the status, once for all front ends.
+//! Answers a `GET` or `HEAD` for a blob or a file: conditions, ranges and the status, once for all
+//! front ends.
 
 pub mod conditions;
 mod multipart;
@@ -29,10 +30,11 @@ pub struct ContentCall<'a> {
     pub method: &'a Method,
     pub headers: &'a HeaderMap,
     pub client: ClientKind,
-    /// Whether several ranges are answered in parts. Otherwise the client gets the whole content, as the specification
-    /// allows.
+    /// Whether several ranges are answered in parts. Otherwise the client gets the whole content,
+    /// as the specification allows.
     pub multipart: bool,
-    /// Whether the client starts anew if it requests the rest of a content and gets all of it. Others would join the two.
+    /// Whether the client starts anew if it requests the rest of a content and gets all of it.
+    /// Others would join the two.
     pub can_restart: bool,
     /// The time by which the client gets a response.
     pub deadline: Instant,
@@ -67,7 +69,8 @@ impl IntoResponse for Reply {
     }
 }
 
-/// The response with `content`: 200, 206, 304 or 416. `described` has its headers, with the validators.
+/// The response with `content`: 200, 206, 304 or 416. `described` has its headers, with the
+/// validators.
 pub fn respond<'a>(
     service: &'a ContentService,
     call: ContentCall<'a>,
@@ -132,7 +135,8 @@ async fn respond_with_bytes(
     })
 }
 
-/// `If-Range` asks for the whole content in place of a range that cannot be joined, and `darner get` expects the same.
+/// `If-Range` asks for the whole content in place of a range that cannot be joined, and
+/// `darner get` expects the same.
 fn always_restarts(request: &HeaderMap) -> bool {
     let agent = request.get(header::USER_AGENT);
     request.contains_key(header::IF_RANGE)

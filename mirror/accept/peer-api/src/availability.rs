@@ -433,7 +433,8 @@ impl AvailabilityStream {
         (available, runs)
     }
 
-    /// States usually wait for the next frame with pieces, since a frame of their own would wake the child.
+    /// States usually wait for the next frame with pieces, since a frame of their own would wake
+    /// the child.
     fn are_states_due(&self) -> bool {
         match self.unsent_states() {
             0 => self.has_sent_all(),

@@ -1,9 +1,10 @@
 //! The front end for other nodes: serves pieces of content that this node holds or is downloading,
 //! and look-ups in the repositories it owns. Paths are in [`darner_proto::peer`].
 //!
-//! [`darner_mirror_piece_planner::uploads`] decides which child gets which piece and when, and [`upload_queue`] makes the requests wait.
-//! Public content goes to any member, with the registries that have sent it.
-//! Private content is in another store, and [`private`] demands a proof of its key.
+//! [`darner_mirror_piece_planner::uploads`] decides which child gets which piece and when, and
+//! [`upload_queue`] makes the requests wait. Public content goes to any member, with the registries
+//! that have sent it. Private content is in another store, and [`private`] demands a proof of its
+//! key.
 
 pub mod availability;
 mod gossip;
@@ -121,7 +122,8 @@ impl PiecesMetrics {
     }
 }
 
-/// `extras` has further routes below the same prefix. Private content is served if `private` is given.
+/// `extras` has further routes below the same prefix. Private content is served if `private` is
+/// given.
 pub fn server(
     identity: ProcessIdentity,
     serving: PeerServerState,
@@ -152,7 +154,8 @@ pub fn server(
         )
         .route(PATH, get(gossip::list).post(gossip::receive));
     if let Some(private) = private {
-        // A route's own parameter would be added to those of the routes to which this hands the request.
+        // A route's own parameter would be added to those of the routes to which this hands the
+        // request.
         routes = routes.fallback_service(
             private::serve.with_state(Arc::new(private::PrivatePieces::new(&serving, private))),
         );
@@ -165,8 +168,8 @@ pub fn server(
         security: ListenerSecurity::Members(identity),
         // A child that reads nothing for this long blocks an upload slot.
         stall_timeout: Duration::from_secs(20),
-        // Bytes in the socket buffer count as sent. If whole pieces fit, a seed takes its busy uplink for idle, and sends a
-        // tenth of all pieces twice.
+        // Bytes in the socket buffer count as sent. If whole pieces fit, a seed takes its busy
+        // uplink for idle, and sends a tenth of all pieces twice.
         max_unsent_bytes: Some(64 << 10),
         // A peer's request only continues a trace. Requests for pieces and gossip name none.
         operation: Some(|request| {
@@ -176,7 +179,8 @@ pub fn server(
     }
 }
 
-/// With HTTP/2 a child could keep an upload slot or a large reply for ever, by never opening its stream's window.
+/// With HTTP/2 a child could keep an upload slot or a large reply for ever, by never opening its
+/// stream's window.
 async fn limit_http2(request: Request<Body>, next: Next) -> Response {
     if request.version() == Version::HTTP_2 && !is_multiplexed(request.uri().path()) {
         return StatusCode::HTTP_VERSION_NOT_SUPPORTED.into_response();
@@ -435,7 +439,8 @@ impl PeerServerState {
         }
     }
 
-    /// Refuses a look-up in a blocked repository. Tags are answered: the node that asks needs their digests to refuse them.
+    /// Refuses a look-up in a blocked repository. Tags are answered: the node that asks needs their
+    /// digests to refuse them.
     fn check_repository(&self, repository: &Repository) -> Result<(), PieceRefusal> {
         if self.content.is_repository_blocked(repository) {
             Err(PieceRefusal::NotHeld)

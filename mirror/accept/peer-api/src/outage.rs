@@ -1,4 +1,5 @@
-//! Answers other nodes about held names, failing registries and [private content in an outage](darner_mirror_content::outage).
+//! Answers other nodes about held names, failing registries and [private content in an
+//! outage](darner_mirror_content::outage).
 
 use axum::body::Body;
 use axum::extract::{Path, State};

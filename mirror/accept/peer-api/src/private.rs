@@ -1,5 +1,5 @@
-//! Serves pieces of private blobs to the members that prove their keys, and proves the key in return. Any other request
-//! gets the same response as one for content that this node lacks.
+//! Serves pieces of private blobs to the members that prove their keys, and proves the key in
+//! return. Any other request gets the same response as one for content that this node lacks.
 
 use std::sync::Arc;
 
@@ -88,7 +88,8 @@ impl PrivatePieces {
         Some((blob, session, uri.parse().ok()?))
     }
 
-    /// On a seed: starts the download of the blob that the query names, for a child that has no room for it.
+    /// On a seed: starts the download of the blob that the query names, for a child that has no
+    /// room for it.
     async fn download_named(
         &self,
         task: &TaskId,

@@ -56,7 +56,8 @@ impl RegistryCall<'_> {
     pub(crate) fn unavailable(&self, message: &str) -> RegistryRefusal {
         self.record_problem(PullProblem::Unavailable, message);
         let refusal = match &self.request.object {
-            // If the registry fails too, containerd reports this refusal, and would call the layer "not found".
+            // If the registry fails too, containerd reports this refusal, and would call the layer
+            // "not found".
             RequestedObject::Blob(_) if self.agent().contains("containerd") => {
                 RegistryRefusal::unavailable(OciErrorCode::BlobUnknown, message)
             }

@@ -1,18 +1,20 @@
-//! Decides which challenge a 401 carries, and repeats a registry's challenge without a request to it.
+//! Decides which challenge a 401 carries, and repeats a registry's challenge without a request to
+//! it.
 //!
-//! A client on this machine is sent to [the mirror's token service](crate::logins) in place of the registry's. The registry's own
-//! challenge remains for passwords, for a client that has brought the registry's token, and if the mirror cannot connect to the
-//! token service.
+//! A client on this machine is sent to [the mirror's token service](crate::logins) in place of the
+//! registry's. The registry's own challenge remains for passwords, for a client that has brought
+//! the registry's token, and if the mirror cannot connect to the token service.
 //!
-//! Clients on other machines and those of the proxy get the registry's challenge too. The mirror could not help them in
-//! an outage of the token service, so it fetches a token first if it may hold the image. A demand for a password
-//! (Basic) is passed on only where other machines cannot read the connection.
+//! Clients on other machines and those of the proxy get the registry's challenge too. The mirror
+//! could not help them in an outage of the token service, so it fetches a token first if it may
+//! hold the image. A demand for a password (Basic) is passed on only where other machines cannot
+//! read the connection.
 //!
-//! While the registry is unreachable, the mirror still demands passwords and its own tokens, so that clients can use
-//! their grants.
+//! While the registry is unreachable, the mirror still demands passwords and its own tokens, so
+//! that clients can use their grants.
 //!
-//! BuildKit gets public images without a challenge, unless `[registry] logins` lists their registry, so that Buildx in a CI
-//! container can use the mirror.
+//! BuildKit gets public images without a challenge, unless `[registry] logins` lists their
+//! registry, so that Buildx in a CI container can use the mirror.
 
 use std::net::IpAddr;
 
@@ -41,7 +43,8 @@ const NO_ACCESS: &str = "insufficient_scope";
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
 impl RegistryFront {
-    /// Whether the client is on this machine, so that its password and the mirror's realm stay there.
+    /// Whether the client is on this machine, so that its password and the mirror's realm stay
+    /// there.
     pub(crate) fn issues_tokens_to(&self, parts: &Parts) -> bool {
         // Docker's classic image store comes to 0.0.0.0, which Linux connects to loopback.
         let is_loopback = |host: Authority| {
@@ -58,8 +61,8 @@ impl RegistryFront {
                 .any(|name| parts.headers.contains_key(*name))
     }
 
-    /// Whether the client is BuildKit, without a login for the mirror. It has Buildx fetch its tokens, and in a CI container the
-    /// mirror's loopback address is another host's.
+    /// Whether the client is BuildKit, without a login for the mirror. It has Buildx fetch its
+    /// tokens, and in a CI container the mirror's loopback address is another host's.
     pub(crate) fn avoids_challenges(&self, call: &RegistryCall<'_>) -> bool {
         call.issues_tokens
             && call.agent().contains("buildkit/")
@@ -153,7 +156,8 @@ impl RegistryFront {
             ResolveError::Refused(refusal) => refusal.is_not_found(),
             error => matches!(error, ResolveError::NotFound),
         };
-        // When its login was refused for a digest, containerd tries that digest as a blob. A 404 would hide the refusal.
+        // When its login was refused for a digest, containerd tries that digest as a blob. A 404
+        // would hide the refusal.
         if is_missing && call.is_blob() && call.is_head() && matches!(call.sent, SentLogin::Nothing)
         {
             return self.known_challenge(call).await;
@@ -161,7 +165,8 @@ impl RegistryFront {
         None
     }
 
-    /// After the registry has failed a request, has the client send the credentials for which it may have a grant.
+    /// After the registry has failed a request, has the client send the credentials for which it
+    /// may have a grant.
     fn challenge_in_outage(&self, call: &RegistryCall<'_>) -> Option<Reply> {
         let repository = &call.request.repository;
         let may_ask = self.is_confidential && matches!(call.sent, SentLogin::Nothing);
@@ -182,7 +187,8 @@ impl RegistryFront {
     }
 }
 
-/// The challenge's `error`, which containerd prints. With one it fetches one new token, and without it sends the same five more times.
+/// The challenge's `error`, which containerd prints. With one it fetches one new token, and without
+/// it sends the same five more times.
 fn error_for(sent: &SentLogin, of_registry: &[HeaderValue]) -> Option<&'static str> {
     let lacks_access = |one: &HeaderValue| one.to_str().is_ok_and(|text| text.contains(NO_ACCESS));
     Some(match sent {
@@ -199,7 +205,8 @@ fn error_for(sent: &SentLogin, of_registry: &[HeaderValue]) -> Option<&'static s
     })
 }
 
-/// A challenge that a client follows once, and then reports as a failed login with `text`. BuildKit stops only at [`NO_ACCESS`].
+/// A challenge that a client follows once, and then reports as a failed login with `text`. BuildKit
+/// stops only at [`NO_ACCESS`].
 pub(crate) fn final_challenge(
     parts: &Parts,
     repository: &Repository,
@@ -231,7 +238,8 @@ pub(crate) fn for_stored_login(parts: &Parts) -> Response<Body> {
     response
 }
 
-/// The response to a token that is not valid. Only `[registry] logins` gives one to a client on another machine.
+/// The response to a token that is not valid. Only `[registry] logins` gives one to a client on
+/// another machine.
 pub(crate) fn for_new_token(parts: &Parts, issues_tokens: bool) -> Response<Body> {
     if !issues_tokens {
         return for_stored_login(parts);
@@ -240,14 +248,16 @@ pub(crate) fn for_new_token(parts: &Parts, issues_tokens: bool) -> Response<Body
         .into_response()
 }
 
-/// Demands a token from `path` at the host by which the client has reached this mirror. `more` has further parameters.
+/// Demands a token from `path` at the host by which the client has reached this mirror. `more` has
+/// further parameters.
 fn own_challenge(parts: &Parts, path: &str, more: &str) -> Option<HeaderValue> {
     let host = parts.headers.get(header::HOST)?.to_str().ok()?;
     // The port may be missing.
     parse_address(host.to_owned())
         .or_else(|_| parse_address(format!("{host}:1")))
         .ok()?;
-    // With containerd's image store, Docker fetches tokens without the CA of `hosts.toml`. It sends a mirror no credentials.
+    // With containerd's image store, Docker fetches tokens without the CA of `hosts.toml`. It sends
+    // a mirror no credentials.
     let agent = agent_of(&parts.headers);
     let scheme = if agent.starts_with("docker/") && agent.contains(" containerd-client/") {
         "http"

@@ -1,11 +1,14 @@
-//! The mirror's entries in a runtime's settings. containerd has the first entry, then the registry, and then the last entry.
+//! The mirror's entries in a runtime's settings. containerd has the first entry, then the registry,
+//! and then the last entry.
 //!
-//! The mirror may lack a route, a proxy or a login that the runtime has. So the first entry refuses where it would serve a held tag, and
-//! the runtime tries the registry itself. Only if that fails too does it come to the last entry. Docker, Podman and CRI-O have no last
-//! entry by default, since the mirror cannot see their images and might replace a newer one.
+//! The mirror may lack a route, a proxy or a login that the runtime has. So the first entry refuses
+//! where it would serve a held tag, and the runtime tries the registry itself. Only if that fails
+//! too does it come to the last entry. Docker, Podman and CRI-O have no last entry by default,
+//! since the mirror cannot see their images and might replace a newer one.
 //!
-//! containerd does not come back from every failure. It may wait for ever at a registry that hangs, and it takes a maintenance page with
-//! status 200 for the manifest. So in those cases the first entry [may serve](HeldTags::IfStranded) it the held tag.
+//! containerd does not come back from every failure. It may wait for ever at a registry that hangs,
+//! and it takes a maintenance page with status 200 for the manifest. So in those cases the first
+//! entry [may serve](HeldTags::IfStranded) it the held tag.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -37,14 +40,15 @@ const NEXT_REQUEST: Duration = Duration::from_secs(2);
 pub(crate) enum MirrorEntry {
     /// The registry's own hosts follow it in the runtime's settings.
     First,
-    /// A first entry that the last one follows at once, so the runtime has not tried the registry when it comes there.
+    /// A first entry that the last one follows at once, so the runtime has not tried the registry
+    /// when it comes there.
     BeforeLast,
     /// The last or the only entry.
     Last,
 }
 
-/// Marks the entries of a runtime that may have a login which it shows no mirror. The registry may show that login other images, as a
-/// virtual repository does, so the runtime resolves tags itself.
+/// Marks the entries of a runtime that may have a login which it shows no mirror. The registry may
+/// show that login other images, as a virtual repository does, so the runtime resolves tags itself.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MayHideLogin;
 
@@ -177,7 +181,8 @@ impl RegistryFront {
                 if call.entry.is_first() {
                     self.first_tries.insert(call, refusal.clone());
                 }
-                // While the registry answers their probes, holders serve no listed image. So the cluster may hold this tag after all.
+                // While the registry answers their probes, holders serve no listed image. So the
+                // cluster may hold this tag after all.
                 if self.content.opens_in_outage(repository) {
                     self.follow_own_try(call, true);
                 }
@@ -229,14 +234,16 @@ impl RegistryFront {
         })
     }
 
-    /// The refusal in place of a held tag. It reads as if the tag were not held, and the last entry does not repeat it.
+    /// The refusal in place of a held tag. It reads as if the tag were not held, and the last entry
+    /// does not repeat it.
     pub(crate) fn withhold(
         &self,
         call: &RegistryCall<'_>,
         cause: FailureCause,
         is_private: bool,
     ) -> RegistryRefusal {
-        // Podman and CRI-O send `GET`, and stay with the registry if it works. A pod must not be able to make a tag count as moved.
+        // Podman and CRI-O send `GET`, and stay with the registry if it works. A pod must not be
+        // able to make a tag count as moved.
         if call.is_head() && !self.is_public_only {
             self.follow_own_try(call, is_private);
         }

@@ -4,7 +4,8 @@
 //! GET /failing-registries    {"registries": ["harbor.example"]}
 //! ```
 //!
-//! While there is none, the response waits for one. So the sidecar learns of a failure at once, and an idle node rarely wakes up.
+//! While there is none, the response waits for one. So the sidecar learns of a failure at once, and
+//! an idle node rarely wakes up.
 
 use std::sync::Arc;
 use std::time::Duration;

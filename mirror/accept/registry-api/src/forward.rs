@@ -1,5 +1,6 @@
 //! Passes requests on to upstream with the client's credentials, without storing the response: for
-//! content that the registry refuses or does not describe, and for lists, which are cached only for times when upstream is unreachable.
+//! content that the registry refuses or does not describe, and for lists, which are cached only for
+//! times when upstream is unreachable.
 //!
 //! Refusals are passed on with upstream's challenge. Their body is passed on only if it has the
 //! form of the specification; anything else, such as a proxy's error page, is
@@ -85,7 +86,8 @@ impl RegistryFront {
         Ok(reply)
     }
 
-    /// Upstream's refusal with its challenge, and with its body if that has the form of the specification.
+    /// Upstream's refusal with its challenge, and with its body if that has the form of the
+    /// specification.
     pub(crate) fn pass_refusal(
         &self,
         call: &RegistryCall<'_>,
@@ -103,7 +105,8 @@ impl RegistryFront {
         } else {
             call.plain_refusal(refusal.status).into_response()
         };
-        // Clients are asked for passwords only on connections that cannot be read by other machines.
+        // Clients are asked for passwords only on connections that cannot be read by other
+        // machines.
         for challenge in refusal
             .challenges
             .into_iter()
@@ -224,7 +227,8 @@ impl RegistryCall<'_> {
         headers
     }
 
-    /// A `GET` in the client's repository, with its headers. A list is read also for a `HEAD`, since its length may change here.
+    /// A `GET` in the client's repository, with its headers. A list is read also for a `HEAD`,
+    /// since its length may change here.
     pub(crate) fn to_forwarded(&self, object: RequestedObject) -> RegistryRequest {
         let mut request = RegistryRequest::get(&self.request.repository.name, object);
         request.headers = self.upstream_headers();

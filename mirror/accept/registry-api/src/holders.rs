@@ -5,7 +5,8 @@
 //! ```
 //!
 //! `nodes` are other nodes that the scheduler names, a limited number with the nearest first.
-//! Schedulers know public content only, so private content is never reported. A blocked digest gets 403.
+//! Schedulers know public content only, so private content is never reported. A blocked digest
+//! gets 403.
 
 use std::sync::Arc;
 

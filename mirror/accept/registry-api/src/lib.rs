@@ -1,13 +1,14 @@
 //! The registry front end: the OCI distribution API for the container runtimes of this node.
 //!
-//! Begin at [`routes`]. [`request`] parses the path, and [`serve`] answers with the [content service](darner_mirror_content). [`forward`]
-//! passes on to the registry what only it can answer.
+//! Begin at [`routes`]. [`request`] parses the path, and [`serve`] answers with the [content
+//! service](darner_mirror_content). [`forward`] passes on to the registry what only it can answer.
 //!
 //! The responses are chosen by how clients were observed to react. What cannot be served is refused
 //! so that the client falls back to the registry (404 for a blob, 503 for anything else, never 429)
-//! within [`RegistrySettings::first_byte_timeout`]. A later failure breaks the connection. [`staying`] has the
-//! exception for clients that do not fall back. A name that the cluster holds may take longer, and [`entries`] lets the runtime try the
-//! registry before it gets a held tag. [`step_aside`] keeps a refusal from hiding the registry's own error.
+//! within [`RegistrySettings::first_byte_timeout`]. A later failure breaks the connection.
+//! [`staying`] has the exception for clients that do not fall back. A name that the cluster holds
+//! may take longer, and [`entries`] lets the runtime try the registry before it gets a held tag.
+//! [`step_aside`] keeps a refusal from hiding the registry's own error.
 
 mod call;
 mod challenge;
@@ -64,7 +65,8 @@ pub struct RegistryFront {
     lists: Admission,
     last_lists: PublicListCache,
     pub runtime_requests: RuntimeRequests,
-    /// A hash of the last list of referrers that each request got. A change has the cluster read that list too.
+    /// A hash of the last list of referrers that each request got. A change has the cluster read
+    /// that list too.
     seen_referrers: SeenReferrers,
     is_loopback_listener: bool,
     /// Whether clients may name any registry.

@@ -2,12 +2,13 @@
 
 use darner_proto::link::next_target;
 
-/// A link to a next page that this mirror cannot request. The list must fail, or it would look complete.
+/// A link to a next page that this mirror cannot request. The list must fail, or it would look
+/// complete.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct UnusableLink;
 
-/// The query parameters of upstream's link to the next page; `None` on the last page. Only they are used, since the client
-/// must not follow the link's target.
+/// The query parameters of upstream's link to the next page; `None` on the last page. Only they are
+/// used, since the client must not follow the link's target.
 pub(crate) fn next_parameters(header: &str) -> Result<Option<Vec<(String, String)>>, UnusableLink> {
     let Some(target) = next_target(header) else {
         return Ok(None);

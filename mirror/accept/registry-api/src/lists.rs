@@ -1,7 +1,9 @@
-//! What lists of tags and referrers have in common, and the last lists of tags, which are served while upstream is unreachable.
+//! What lists of tags and referrers have in common, and the last lists of tags, which are served
+//! while upstream is unreachable.
 //!
-//! Only responses to anonymous requests are cached. They are dropped as soon as an anonymous client is refused the list, or the
-//! repository. A list that names a tag which upstream has withdrawn is not served.
+//! Only responses to anonymous requests are cached. They are dropped as soon as an anonymous client
+//! is refused the list, or the repository. A list that names a tag which upstream has withdrawn is
+//! not served.
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};

@@ -1,9 +1,12 @@
-//! The mirror as its clients' token service. So a client needs no way to the registry's own service, and the mirror knows whether
-//! it has a login. Every client gets a token, and the registry checks the login when that token is used.
+//! The mirror as its clients' token service. So a client needs no way to the registry's own
+//! service, and the mirror knows whether it has a login. Every client gets a token, and the
+//! registry checks the login when that token is used.
 //!
-//! - `/token/<registry>` is the realm of the mirror's [challenges](crate::challenge) on a loopback listener.
-//! - `/token` is for the registries of `[registry] logins`. Podman, CRI-O, Skopeo and Buildah look up credentials by the mirror's
-//!   host, and send none before `/v2/` demands them. The registry is then that of the requested scope.
+//! - `/token/<registry>` is the realm of the mirror's [challenges](crate::challenge) on a loopback
+//!   listener.
+//! - `/token` is for the registries of `[registry] logins`. Podman, CRI-O, Skopeo and Buildah look
+//!   up credentials by the mirror's host, and send none before `/v2/` demands them. The registry is
+//!   then that of the requested scope.
 
 mod sealed;
 mod token_request;
@@ -62,7 +65,8 @@ impl Logins {
         self.stored_for.contains(registry)
     }
 
-    /// Reads the header of a request for `registry`, and removes it if it only says that the client has no login.
+    /// Reads the header of a request for `registry`, and removes it if it only says that the client
+    /// has no login.
     pub(crate) fn take(&self, headers: &mut HeaderMap, registry: &RegistryName) -> SentLogin {
         let Some(authorization) = headers.get(header::AUTHORIZATION) else {
             return SentLogin::Nothing;
@@ -142,8 +146,9 @@ impl RegistryFront {
         Ok(response)
     }
 
-    /// The registry that gets an account which a client has stored for the mirror. A request without a scope is a `podman login`:
-    /// its account is checked, if only one registry can be meant.
+    /// The registry that gets an account which a client has stored for the mirror. A request
+    /// without a scope is a `podman login`: its account is checked, if only one registry can be
+    /// meant.
     async fn registry_of_stored(
         &self,
         account: &RegistryAccount,

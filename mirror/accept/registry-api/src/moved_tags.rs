@@ -1,7 +1,8 @@
-//! Notices a tag that the runtime has resolved at the registry itself, to another image than the cluster holds.
+//! Notices a tag that the runtime has resolved at the registry itself, to another image than the
+//! cluster holds.
 //!
-//! The runtime still asks the mirror for the manifest, by digest. If that digest is in no held image of the repository, the tag has moved, and no
-//! held image may stand for it in an outage.
+//! The runtime still asks the mirror for the manifest, by digest. If that digest is in no held
+//! image of the repository, the tag has moved, and no held image may stand for it in an outage.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,7 +17,8 @@ pub(crate) const OWN_TRY: Duration = Duration::from_secs(60);
 /// Further tries are not followed.
 pub(crate) const MAX_TRIES: usize = 4096;
 
-/// The tags that runtimes are now resolving at the registry, by the key of the request that has failed here.
+/// The tags that runtimes are now resolving at the registry, by the key of the request that has
+/// failed here.
 #[derive(Debug, Default)]
 pub(crate) struct OwnTries(Mutex<HashMap<Digest, OwnTry>>);
 

@@ -1,13 +1,18 @@
 //! The registry front end at `[pods] listen`, for Docker, BuildKit and kind in pods.
 //!
-//! These clients run any user's code, and use plain HTTP. So they get only what a named registry gives anonymous clients:
+//! These clients run any user's code, and use plain HTTP. So they get only what a named registry
+//! gives anonymous clients:
 //!
-//! - Their credentials are dropped, and no response asks for any. What is not public gets a refusal, on which a client goes to
-//!   the registry with its own login.
-//! - They get no held tag without `assume_down`, since the mirror sees neither their images nor their own try at the registry.
-//! - No request is [forwarded](crate::forward), since that would use the operator's account for an open repository.
-//! - They have their own limit on requests, so that they cannot keep the node's runtime waiting for a permit.
-//! - They get a share of each registry's `max_connections`: an eighth for look-ups, and a quarter for downloads.
+//! - Their credentials are dropped, and no response asks for any. What is not public gets a
+//!   refusal, on which a client goes to the registry with its own login.
+//! - They get no held tag without `assume_down`, since the mirror sees neither their images nor
+//!   their own try at the registry.
+//! - No request is [forwarded](crate::forward), since that would use the operator's account for an
+//!   open repository.
+//! - They have their own limit on requests, so that they cannot keep the node's runtime waiting for
+//!   a permit.
+//! - They get a share of each registry's `max_connections`: an eighth for look-ups, and a quarter
+//!   for downloads.
 
 use std::sync::Arc;
 
@@ -136,7 +141,8 @@ impl RegistryFront {
                     PullProblem::NoCredentials,
                     "[pods] listen serves only public images",
                 );
-                // containerd and BuildKit would show a 404 in place of the registry's refusal of their login.
+                // containerd and BuildKit would show a 404 in place of the registry's refusal of
+                // their login.
                 Err(match object {
                     RequestedObject::Manifest(_) => RegistryRefusal::unavailable(
                         OciErrorCode::ManifestUnknown,

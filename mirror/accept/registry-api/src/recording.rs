@@ -49,7 +49,8 @@ impl RegistryFront {
         Some(request)
     }
 
-    /// A look-up waits for the registry, unless the node has had to go past the repository's owners.
+    /// A look-up waits for the registry, unless the node has had to go past the repository's
+    /// owners.
     pub(crate) fn record_lookup(
         &self,
         call: &RegistryCall<'_>,

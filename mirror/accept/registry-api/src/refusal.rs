@@ -47,7 +47,8 @@ pub(crate) struct RegistryRefusal {
     pub(crate) size: Option<u64>,
     /// Whether to close the connection after the response.
     pub(crate) close: bool,
-    /// Whether it only sends the client to the registry, because the mirror has got no answer or no bytes.
+    /// Whether it only sends the client to the registry, because the mirror has got no answer or no
+    /// bytes.
     pub(crate) is_outage: bool,
     /// The mirror does not know what the registry would say. See [`step_aside`](crate::step_aside).
     pub(crate) steps_aside: bool,
@@ -66,8 +67,8 @@ impl RegistryRefusal {
         }
     }
 
-    /// Also used for failures of blobs: Docker's classic image store repeats requests for a minute on 5xx, while on 404
-    /// every client falls back to another source immediately.
+    /// Also used for failures of blobs: Docker's classic image store repeats requests for a minute
+    /// on 5xx, while on 404 every client falls back to another source immediately.
     pub(crate) fn no_blob(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, OciErrorCode::BlobUnknown, message)
     }
@@ -122,7 +123,8 @@ impl RegistryRefusal {
         let error = json!({"code": self.code.as_str(), "message": self.message, "detail": null});
         let body = json!({"errors": [error]}).to_string();
         let mut response = json_response(self.status, body.into());
-        // containerd puts a mirror's status line into the pod's error, in place of its own. The response to a `HEAD` has no body.
+        // containerd puts a mirror's status line into the pod's error, in place of its own. The
+        // response to a `HEAD` has no body.
         if self.status == StatusCode::SERVICE_UNAVAILABLE
             && let Ok(phrase) =
                 ReasonPhrase::try_from(format!("Service Unavailable: {}", self.message))
@@ -157,8 +159,8 @@ pub(crate) fn json_response(status: StatusCode, body: Bytes) -> Response<Body> {
     response
 }
 
-/// Whether a body has the form of the specification. Registries add codes of their own, such as Harbor's for a policy. Only
-/// the one that makes clients retry rapidly is not passed on.
+/// Whether a body has the form of the specification. Registries add codes of their own, such as
+/// Harbor's for a policy. Only the one that makes clients retry rapidly is not passed on.
 pub(crate) fn is_oci_error_body(body: &[u8]) -> bool {
     let Ok(parsed) = serde_json::from_slice::<ErrorBody>(body) else {
         return false;

@@ -3,8 +3,8 @@
 //! All names in the result follow the grammar of the specification, and the registry is one that
 //! may be contacted. No other code handles paths.
 //!
-//! The registry comes from the parameter `ns`, else from a first path element that is a configured registry, else from
-//! the default.
+//! The registry comes from the parameter `ns`, else from a first path element that is a configured
+//! registry, else from the default.
 
 use std::borrow::Cow;
 
@@ -18,7 +18,8 @@ use http::request::Parts;
 
 use crate::refusal::{OciErrorCode, RegistryRefusal};
 
-/// Follows the registry in the path of the [first entry](crate::entries), for clients that can put nothing before `/v2`.
+/// Follows the registry in the path of the [first entry](crate::entries), for clients that can put
+/// nothing before `/v2`.
 const FIRST_ENTRY: &str = "darner__first/";
 /// The same for [`MayHideLogin`](crate::entries::MayHideLogin). It comes before [`FIRST_ENTRY`].
 const MAY_HIDE_LOGIN: &str = "darner__digests/";

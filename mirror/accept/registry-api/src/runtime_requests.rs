@@ -1,5 +1,6 @@
-//! Remembers when a container runtime of this host last asked for each registry. That is the evidence that it uses the mirror.
-//! The forecast also needs to know at which entry it asks, and whether a sidecar runs.
+//! Remembers when a container runtime of this host last asked for each registry. That is the
+//! evidence that it uses the mirror. The forecast also needs to know at which entry it asks, and
+//! whether a sidecar runs.
 
 use std::collections::HashMap;
 use std::sync::Arc;

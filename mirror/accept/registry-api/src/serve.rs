@@ -1,7 +1,7 @@
 //! Handles a request up to the headers of its response.
 //!
-//! The header `X-Darner-Source` names the source of the first byte: `store`, `peer`, `seed` or `upstream`. It is
-//! missing for a `HEAD` of a blob that is known but not held.
+//! The header `X-Darner-Source` names the source of the first byte: `store`, `peer`, `seed` or
+//! `upstream`. It is missing for a `HEAD` of a blob that is known but not held.
 
 use std::sync::Arc;
 
@@ -53,7 +53,8 @@ pub(crate) async fn serve(
 }
 
 impl RegistryCall<'_> {
-    /// After the mirror has failed, a runtime fetches by digest only if it has resolved the name at the registry.
+    /// After the mirror has failed, a runtime fetches by digest only if it has resolved the name at
+    /// the registry.
     fn shows_registry_works(&self) -> bool {
         !self.is_head()
             && matches!(
@@ -300,7 +301,8 @@ impl RegistryFront {
         }
     }
 
-    /// The reply if the content service has no content for this client. Refusals are the registry's own where possible.
+    /// The reply if the content service has no content for this client. Refusals are the registry's
+    /// own where possible.
     pub(crate) async fn unresolved(
         &self,
         call: &RegistryCall<'_>,
@@ -360,7 +362,8 @@ impl RegistryFront {
         }
     }
 
-    /// The refusal in an outage, with the cause before any advice. Its text does not show whether the cluster holds the image.
+    /// The refusal in an outage, with the cause before any advice. Its text does not show whether
+    /// the cluster holds the image.
     pub(crate) fn not_held(
         &self,
         call: &RegistryCall<'_>,
@@ -408,7 +411,8 @@ impl RegistryFront {
         call.unavailable(&format!("{cause}.{problem} {cover}"))
     }
 
-    /// The failed connection that explains `cause`, if any. It becomes a problem of the node's health.
+    /// The failed connection that explains `cause`, if any. It becomes a problem of the node's
+    /// health.
     pub(crate) fn connect_problem(
         &self,
         call: &RegistryCall<'_>,

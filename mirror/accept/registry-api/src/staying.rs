@@ -1,7 +1,9 @@
-//! Clients that do not fall back: Podman, CRI-O, Skopeo and Buildah stay with the host that gave them an image's first manifest.
+//! Clients that do not fall back: Podman, CRI-O, Skopeo and Buildah stay with the host that gave
+//! them an image's first manifest.
 //!
-//! From then on a refusal ends their pull. So the mirror waits as long as a download does. If it still cannot deliver, it sends
-//! the client's request to the registry, and passes on the status with its `Retry-After`, or the redirect to the storage.
+//! From then on a refusal ends their pull. So the mirror waits as long as a download does. If it
+//! still cannot deliver, it sends the client's request to the registry, and passes on the status
+//! with its `Retry-After`, or the redirect to the storage.
 
 use axum::http::StatusCode;
 use darner_mirror_content::is_basic;

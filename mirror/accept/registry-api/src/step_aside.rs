@@ -1,8 +1,10 @@
-//! Refusals that leave a request to the runtime, without hiding the error that the registry then gives it.
+//! Refusals that leave a request to the runtime, without hiding the error that the registry then
+//! gives it.
 //!
-//! containerd, and with it Docker and BuildKit, shows only one error of all the hosts that it has tried, and the mirror is the first.
-//! So a mirror that does not know the registry's answer gives the error that counts least. Other clients show the registry's error
-//! anyway, and get a plain refusal.
+//! containerd, and with it Docker and BuildKit, shows only one error of all the hosts that it has
+//! tried, and the mirror is the first. So a mirror that does not know the registry's answer gives
+//! the error that counts least. Other clients show the registry's error anyway, and get a plain
+//! refusal.
 
 use axum::body::Body;
 use axum::http::request::Parts;
@@ -24,8 +26,9 @@ use crate::refusal::{OciErrorCode, RegistryRefusal};
 enum LeastError {
     /// containerd 1 shows the first error other than a 404.
     NotFound,
-    /// Later versions rank any other status above a 404, and that above a failed login or connection. The first host wins a tie, so
-    /// the user sees the mirror's text only if the runtime's own login or connection fails.
+    /// Later versions rank any other status above a 404, and that above a failed login or
+    /// connection. The first host wins a tie, so the user sees the mirror's text only if the
+    /// runtime's own login or connection fails.
     FailedLogin,
 }
 
@@ -90,7 +93,8 @@ impl RegistryFront {
     pub(crate) async fn leave_tag_to_runtime(&self, call: &RegistryCall<'_>) -> RegistryRefusal {
         let why = "the runtime resolves this registry's tags itself, with its own login";
         call.record_problem(PullProblem::NoCredentials, why);
-        // A failed login would hide that the runtime gets no connection. A client with a token has been here before.
+        // A failed login would hide that the runtime gets no connection. A client with a token has
+        // been here before.
         if LeastError::of(call.method, call.agent()) == Some(LeastError::FailedLogin)
             && matches!(call.sent, SentLogin::Nothing)
             && let Some(cause) = self.lack_of_response(call).await

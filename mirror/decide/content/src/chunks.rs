@@ -52,8 +52,8 @@ fn clip(mut chunk: Bytes, skip: &mut u64, left: &mut u64) -> Bytes {
     chunk.split_off(skipped).slice(..taken)
 }
 
-/// Passes `chunks` on, but the last bytes only if `is_right` confirms them after the last chunk. It is told whether any bytes
-/// have been passed on.
+/// Passes `chunks` on, but the last bytes only if `is_right` confirms them after the last chunk. It
+/// is told whether any bytes have been passed on.
 pub(crate) fn checked<S>(
     chunks: S,
     is_right: impl FnOnce(bool) -> bool + Send,

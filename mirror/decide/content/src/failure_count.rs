@@ -1,14 +1,14 @@
 //! Counts for how long a registry has failed, and so tells an outage from a brief failure. Pure.
 //!
-//! Failures add up only while the registry is asked at least every five seconds, since it may have worked in a longer gap. Once they
-//! make an outage, probes keep the count going at a slower pace.
+//! Failures add up only while the registry is asked at least every five seconds, since it may have
+//! worked in a longer gap. Once they make an outage, probes keep the count going at a slower pace.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Longer than the kubelet's first pause, and than the retries of Podman and Docker. So a pull that would have outlasted a failure
-/// without the mirror gets no held tag.
+/// Longer than the kubelet's first pause, and than the retries of Podman and Docker. So a pull that
+/// would have outlasted a failure without the mirror gets no held tag.
 pub const OUTAGE_AFTER: Duration = Duration::from_secs(15);
 const MAX_GAP: Duration = Duration::from_secs(5);
 const ASKED_EVERY: Duration = Duration::from_secs(4);

@@ -1,7 +1,9 @@
-//! Follows each registry from the first request for which held content could stand in, until a probe finds it healthy.
+//! Follows each registry from the first request for which held content could stand in, until a
+//! probe finds it healthy.
 //!
-//! Meanwhile the node counts the registry's failures, names it to the chart's sidecar, and is degraded. Held answers do not expire, so
-//! a mirror that has lost a route which the runtime still has would otherwise go unnoticed.
+//! Meanwhile the node counts the registry's failures, names it to the chart's sidecar, and is
+//! degraded. Held answers do not expire, so a mirror that has lost a route which the runtime still
+//! has would otherwise go unnoticed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -175,7 +177,8 @@ impl ContentService {
 }
 
 impl WatchedRegistry {
-    /// Returns the pause before the next probe. The registry may be back and fail again within it, so it is short while clients pull.
+    /// Returns the pause before the next probe. The registry may be back and fail again within it,
+    /// so it is short while clients pull.
     fn record_probe(
         &mut self,
         health: RegistryHealth,
@@ -190,7 +193,8 @@ impl WatchedRegistry {
             return MIN_PAUSE;
         }
         self.finding = Some((health, self.finding.map_or(time, |it| it.1)));
-        // A probe gives up sooner than a client, so it only continues an outage that clients have met.
+        // A probe gives up sooner than a client, so it only continues an outage that clients have
+        // met.
         if self.count.is_some_and(|it| it.is_outage_at(asked_at)) {
             let attempt = FailedAttempt {
                 asked_at,

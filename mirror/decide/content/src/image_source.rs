@@ -1,4 +1,5 @@
-//! Images that the cluster has from elsewhere than their registry. Their content is in the public store.
+//! Images that the cluster has from elsewhere than their registry. Their content is in the public
+//! store.
 
 use std::fmt::Debug;
 

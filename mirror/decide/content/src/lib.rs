@@ -1,8 +1,10 @@
-//! The one way to content, for front ends, preheating, [`repair`] and [`prefetch`]. [`ContentService`] alone knows what is blocked,
-//! which caller may read what, which store holds it, and what happens when that store has no room.
+//! The one way to content, for front ends, preheating, [`repair`] and [`prefetch`].
+//! [`ContentService`] alone knows what is blocked, which caller may read what, which store holds
+//! it, and what happens when that store has no room.
 //!
-//! A caller first gets a [`Descriptor`], and then uses it. Pieces for other nodes are the exception: the front end for peers is
-//! given the stores and the downloads, and asks here only what is blocked.
+//! A caller first gets a [`Descriptor`], and then uses it. Pieces for other nodes are the
+//! exception: the front end for peers is given the stores and the downloads, and asks here only
+//! what is blocked.
 //!
 //! | module | its calls of [`ContentService`] |
 //! |---|---|
@@ -88,7 +90,8 @@ use peek::SentPeeks;
 pub use private::PrivateContent;
 pub use reason::ResolutionReason;
 
-// The front ends for images and models do not depend on the crates behind the service. This is all that they need of them.
+// The front ends for images and models do not depend on the crates behind the service. This is all
+// that they need of them.
 pub use darner_mirror_download::waits::Bottleneck;
 pub use darner_mirror_download::{ClientKind, PartRequest, PartedFetches};
 pub use darner_mirror_name_lookup::access::logins::ClientLogin;
@@ -96,7 +99,8 @@ pub use darner_mirror_name_lookup::access::{RandomKeyError, is_basic};
 pub use darner_mirror_name_lookup::names::MAX_STALE_AGE;
 pub use darner_mirror_name_lookup::served_from::{ManifestBytes, ServedFrom};
 
-/// How long a repository is remembered as private, for clients that send credentials or would follow a challenge.
+/// How long a repository is remembered as private, for clients that send credentials or would
+/// follow a challenge.
 const NOT_PUBLIC_TTL: Duration = Duration::from_secs(60);
 /// A runtime sends its first `GET` within this time after it has resolved a name.
 const FIRST_GET_WITHIN: Duration = Duration::from_secs(10);
@@ -149,11 +153,13 @@ pub struct Descriptor {
     proof: Option<proofs::ProofDemand>,
     /// Collects the sources of one response, while the store has no proof.
     provenance: Option<Provenance>,
-    /// The check of a private blob that upstream has not answered yet. No byte is sent before it succeeds.
+    /// The check of a private blob that upstream has not answered yet. No byte is sent before it
+    /// succeeds.
     unchecked: Option<Box<AccessRequest>>,
     /// Set for a private blob that is open because of an outage.
     given: Option<outage::GivenBlob>,
-    /// Lets the download of a private blob renew its token, as long as the caller holds this descriptor.
+    /// Lets the download of a private blob renew its token, as long as the caller holds this
+    /// descriptor.
     _login: Option<Arc<WaitingLogin>>,
 }
 
@@ -186,8 +192,8 @@ pub enum FetchError {
 }
 
 impl Descriptor {
-    /// Content that needs no permission: a file that its host has just described to the client, one that was put into
-    /// the cluster, or a blob that the public store has held.
+    /// Content that needs no permission: a file that its host has just described to the client, one
+    /// that was put into the cluster, or a blob that the public store has held.
     pub fn public(digest: Digest, size: u64, origin: Option<ContentOrigin>) -> Self {
         Self {
             digest,
@@ -268,7 +274,8 @@ impl ContentService {
         }))
     }
 
-    /// Returns when the store holds the content. `limit` throttles the download while no client waits for it.
+    /// Returns when the store holds the content. `limit` throttles the download while no client
+    /// waits for it.
     pub fn fetch<'a>(
         &'a self,
         content: &'a Descriptor,
@@ -448,7 +455,8 @@ impl ContentService {
         held.read(0..held.size()).await.ok()
     }
 
-    /// Whether the public store has the same blob, as it has the base layers of many private images.
+    /// Whether the public store has the same blob, as it has the base layers of many private
+    /// images.
     fn has_public_copy(&self, content: &Descriptor) -> bool {
         let size = self.0.public.parts().store.size_of(&content.digest);
         content.manifest.is_none() && content.digest.is_of_content() && size == Some(content.size)

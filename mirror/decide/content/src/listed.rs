@@ -22,8 +22,8 @@ impl ContentService {
         Ok(blob)
     }
 
-    /// Like [`ContentService::resolve_listed`], but by the caller's own access even if `manifest` is public. Upstream may
-    /// give this caller what it refuses anonymous clients.
+    /// Like [`ContentService::resolve_listed`], but by the caller's own access even if `manifest`
+    /// is public. Upstream may give this caller what it refuses anonymous clients.
     pub async fn resolve_with_credentials(
         &self,
         manifest: &Descriptor,

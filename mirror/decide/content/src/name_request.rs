@@ -1,7 +1,8 @@
 //! Turns a name into a [`Descriptor`].
 //!
-//! While the registry works, a pull gets what a direct pull would get. Once it has stayed down, containerd gets the newest image that
-//! the cluster has pulled under that name. A request takes these steps:
+//! While the registry works, a pull gets what a direct pull would get. Once it has stayed down,
+//! containerd gets the newest image that the cluster has pulled under that name. A request takes
+//! these steps:
 //!
 //! | step | module | its job |
 //! |---|---|---|
@@ -12,7 +13,8 @@
 //! | 4 | [`rounds`] | repeats these steps until a [`held_tag`] may be served |
 //! | 5 | [`describe`] | makes the descriptor |
 //!
-//! This is everything that can replace the registry's answer for a tag, in the order in which a request meets it:
+//! This is everything that can replace the registry's answer for a tag, in the order in which a
+//! request meets it:
 //!
 //! | situation | the client gets | decided in |
 //! |---|---|---|
@@ -32,8 +34,8 @@
 //! | the client gets a refusal, and has not shown its login yet | a challenge | the front end's `challenge` |
 //! | the mirror may not ask the registry | a refusal that hides no other error | the front end's `step_aside` |
 //!
-//! For private content upstream is asked first, whether the content is held or not, so that a refusal tells nothing
-//! about the store.
+//! For private content upstream is asked first, whether the content is held or not, so that a
+//! refusal tells nothing about the store.
 
 mod call;
 mod caller;
@@ -192,17 +194,20 @@ impl ContentService {
         }
         let must_log_in = kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
         let resolved = match &resolved {
-            // The client is to log in, so that this node learns which digest to refuse after the tag.
+            // The client is to log in, so that this node learns which digest to refuse after the
+            // tag.
             Err(error) if must_log_in && error.is_about_credentials() => resolved,
             _ if self.0.blocked.tag(repository, tag) => Err(ResolveError::Blocked),
-            // CRI-O fails an unsigned image on any other error. A policy that requires the signature still refuses the image.
+            // CRI-O fails an unsigned image on any other error. A policy that requires the
+            // signature still refuses the image.
             Err(error) if error.is_outage() && is_signature_tag(tag) => Err(ResolveError::NotFound),
             _ => resolved,
         };
         (resolved, why)
     }
 
-    /// Like [`ContentService::resolve`], for content that `manifest` lists. It goes to the same store.
+    /// Like [`ContentService::resolve`], for content that `manifest` lists. It goes to the same
+    /// store.
     pub fn resolve_listed<'a>(
         &'a self,
         manifest: &'a Descriptor,
@@ -220,15 +225,16 @@ impl ContentService {
         })
     }
 
-    /// Whether a client's own login has no part in what the tag resolves to here: it is imported, or its repository is open.
+    /// Whether a client's own login has no part in what the tag resolves to here: it is imported,
+    /// or its repository is open.
     pub fn decides_tag_alone(&self, repository: &Repository, target: &ResolveTarget) -> bool {
         let upstream = self.0.resolver.upstreams().get(&repository.registry);
         self.0.imports.find(repository, target).is_some()
             || upstream.is_some_and(|it| it.opens(&repository.name))
     }
 
-    /// The manager has resolved `tag` to `digest`. Drops another meaning that this node remembers, and learns the tag,
-    /// which allows pulls by tag while the registry is unreachable.
+    /// The manager has resolved `tag` to `digest`. Drops another meaning that this node remembers,
+    /// and learns the tag, which allows pulls by tag while the registry is unreachable.
     pub fn expect_tag(
         &self,
         repository: &Repository,
@@ -242,8 +248,9 @@ impl ContentService {
         Ok(())
     }
 
-    /// Asks upstream about a public blob that no source delivered. The request goes on after `deadline`, for the next
-    /// client. Returns the blob with upstream's size if a manifest has stated another, or else how upstream fails, if it does.
+    /// Asks upstream about a public blob that no source delivered. The request goes on after
+    /// `deadline`, for the next client. Returns the blob with upstream's size if a manifest has
+    /// stated another, or else how upstream fails, if it does.
     pub fn remeasure<'a>(
         &'a self,
         blob: &'a Descriptor,
@@ -273,8 +280,8 @@ impl ContentService {
         })
     }
 
-    /// Whether upstream has last refused anonymous clients the repository, or this manifest of it. Front ends must then
-    /// not use what they have cached.
+    /// Whether upstream has last refused anonymous clients the repository, or this manifest of it.
+    /// Front ends must then not use what they have cached.
     pub fn is_withdrawn(&self, repository: &Repository, manifest: Option<Reference>) -> bool {
         let target = manifest.map(ResolveTarget::Manifest);
         self.0
@@ -283,7 +290,8 @@ impl ContentService {
             .is_some()
     }
 
-    /// Refuses what is blocked before upstream is asked. A tag is [resolved first](darner_mirror_name_lookup::blocked).
+    /// Refuses what is blocked before upstream is asked. A tag is [resolved
+    /// first](darner_mirror_name_lookup::blocked).
     fn refuse_blocked(
         &self,
         repository: &Repository,

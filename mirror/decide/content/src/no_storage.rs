@@ -1,15 +1,17 @@
-//! A registry may answer, and redirect its layers to a storage host that no node can reach. Each download would then try seeds and
-//! mirrors in turn. So after one such failure, layers that no node holds are refused at once.
+//! A registry may answer, and redirect its layers to a storage host that no node can reach. Each
+//! download would then try seeds and mirrors in turn. So after one such failure, layers that no
+//! node holds are refused at once.
 //!
-//! They are also refused while this node's proxy or cache hangs. A download would wait minutes for it, and the runtime may not use it.
+//! They are also refused while this node's proxy or cache hangs. A download would wait minutes for
+//! it, and the runtime may not use it.
 
 use darner_mirror_upstream::{MissingHost, Upstream};
 
 use crate::{ContentService, Descriptor};
 
 impl ContentService {
-    /// Whether the public blob must be refused. One refused blob at a time is fetched in the background, since a seed may have got
-    /// a way to the storage.
+    /// Whether the public blob must be refused. One refused blob at a time is fetched in the
+    /// background, since a seed may have got a way to the storage.
     pub(crate) async fn lacks_storage_for(&self, upstream: &Upstream, blob: &Descriptor) -> bool {
         let parts = self.0.public.parts();
         let status = upstream.status(None);

@@ -1,4 +1,5 @@
-//! How front ends and preheats report their requests to the records of pulls. No decision depends on an observer.
+//! How front ends and preheats report their requests to the records of pulls. No decision depends
+//! on an observer.
 
 use std::fmt::Debug;
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -46,8 +47,9 @@ pub trait ObservedRequest: Debug + Send + Sync {
     /// Begins to wait for `ranges` of a layer.
     fn read(&self, layer: &Descriptor, ranges: &[Range<u64>]);
 
-    /// For a range without an end, of which the client may take only a part. `served` gets the bytes that no
-    /// other such response of the pull had, once a second. Returns the counter if the response has no layer.
+    /// For a range without an end, of which the client may take only a part. `served` gets the
+    /// bytes that no other such response of the pull had, once a second. Returns the counter if the
+    /// response has no layer.
     fn count_without_overlap(&self, served: Counter) -> Option<Counter>;
 
     fn sent(&self, bytes: u64);

@@ -1,16 +1,18 @@
-//! Reads ranges of a content for a client: from the store, from a download in progress, or past the store if that has no
-//! room, the runtime [keeps the content](crate::unstored), or the client only [peeks](crate::peek).
+//! Reads ranges of a content for a client: from the store, from a download in progress, or past the
+//! store if that has no room, the runtime [keeps the content](crate::unstored), or the client only
+//! [peeks](crate::peek).
 //!
 //! A client ends with the right bytes or with an error, however many requests it makes:
 //!
-//! - Stored content is [checked](darner_mirror_download::integrity). If it is corrupt, the response continues from a
-//!   new download.
-//! - The bytes that clients get from a download never add up to the whole content before its digest has matched.
-//! - If it does not match, clients hold wrong bytes. Those that [trust the mirror](ClientKind::Trusting) are then refused
-//!   ranges, which they would join with these bytes.
+//! - Stored content is [checked](darner_mirror_download::integrity). If it is corrupt, the response
+//!   continues from a new download.
+//! - The bytes that clients get from a download never add up to the whole content before its digest
+//!   has matched.
+//! - If it does not match, clients hold wrong bytes. Those that [trust the
+//!   mirror](ClientKind::Trusting) are then refused ranges, which they would join with these bytes.
 //!
-//! If the size of a blob is known and the registry is being asked for it, the headers are sent after six seconds even
-//! without a first byte.
+//! If the size of a blob is known and the registry is being asked for it, the headers are sent
+//! after six seconds even without a first byte.
 
 use std::io;
 use std::ops::Range;
@@ -35,13 +37,16 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::outage::GivenBlob;
 use crate::{ContentBlocked, ContentService, Descriptor, FetchError};
 
-/// How long ranges are refused after wrong bytes. Programs that download in parts retry within minutes.
+/// How long ranges are refused after wrong bytes. Programs that download in parts retry within
+/// minutes.
 const REFUSE_PARTS_FOR: Duration = Duration::from_secs(10 * 60);
 /// The same for ranges that reach the end of the content: a user may resume a download days later.
 const REFUSE_REST_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-/// After this long, headers are sent before the first byte if a source is alive: a slow upstream is not a dead one.
+/// After this long, headers are sent before the first byte if a source is alive: a slow upstream is
+/// not a dead one.
 const EARLY_HEADERS_AFTER: Duration = Duration::from_secs(6);
-/// They are sent this long before the deadline at the latest, since the check of access may have taken most of the time.
+/// They are sent this long before the deadline at the latest, since the check of access may have
+/// taken most of the time.
 const BEFORE_DEADLINE: Duration = Duration::from_millis(500);
 const RETRY_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// Smaller manifests are sent from memory.
@@ -186,7 +191,8 @@ impl ContentService {
                 tracing::warn!(digest = %content.digest, "no source delivered content in time");
                 Err(OpenError::TimedOut)
             });
-            // Last, since the download that the client has joined may have replaced one with wrong bytes.
+            // Last, since the download that the client has joined may have replaced one with wrong
+            // bytes.
             let refuse_for = if is_rest {
                 REFUSE_REST_FOR
             } else {
@@ -219,7 +225,8 @@ impl ContentService {
             .open_spans(content, ranges.clone(), client, headers_at)
             .await
         {
-            // Only complete content can be checked while it is passed through. A file's digest is its client's claim.
+            // Only complete content can be checked while it is passed through. A file's digest is
+            // its client's claim.
             Err(OpenError::Mismatch) if !is_whole || content.repository().is_none() => {
                 Err(OpenError::Mismatch)
             }
@@ -230,7 +237,8 @@ impl ContentService {
         }
     }
 
-    /// Waits for upstream's answer to the check of a blob, as long as a download waits for a silent registry. A refusal cuts the response, and the client's retry gets it.
+    /// Waits for upstream's answer to the check of a blob, as long as a download waits for a silent
+    /// registry. A refusal cuts the response, and the client's retry gets it.
     async fn open_when_checked(
         self,
         blob: Descriptor,
@@ -280,7 +288,8 @@ impl ContentService {
         Ok(spans)
     }
 
-    /// The body of a manifest. A large one is sent from its file if it is held, so that slow clients keep none in memory.
+    /// The body of a manifest. A large one is sent from its file if it is held, so that slow
+    /// clients keep none in memory.
     pub fn open_manifest(&self, manifest: &Descriptor) -> ContentBody {
         let size = manifest.size;
         let held = (size > SMALL_MANIFEST).then(|| self.store_of(manifest).get(&manifest.digest));
@@ -290,7 +299,8 @@ impl ContentService {
         }
     }
 
-    /// Records that clients may hold bytes that do not belong to this content, and must not resume it.
+    /// Records that clients may hold bytes that do not belong to this content, and must not resume
+    /// it.
     pub fn forbid_resuming(&self, content: &Descriptor) {
         self.store_of(content).record_wrong_bytes(&content.digest);
     }

@@ -1,13 +1,17 @@
 //! Opens the private images that `[registry] open_in_outage` lists, while their registry is down.
 //!
-//! Each request is first resolved as without the setting, and any answer of the registry stands. After a [failure](crate::name_request), the node asks
-//! the holders. It uses their answers only if its own [probe](darner_mirror_upstream::Upstream::probe) finds the registry
-//! down, and a holder answers only if its probe does too. No credential counts, since cloud registries give each node its own.
+//! Each request is first resolved as without the setting, and any answer of the registry stands.
+//! After a [failure](crate::name_request), the node asks the holders. It uses their answers only if
+//! its own [probe](darner_mirror_upstream::Upstream::probe) finds the registry down, and a holder
+//! answers only if its probe does too. No credential counts, since cloud registries give each node
+//! its own.
 //!
-//! Even while the registry works, a mirror can learn when a holder has pulled a listed tag or found a listed name deleted. It can also
-//! learn up to three listed names, which nodes share for their probes. A scheduler sees the digests that nodes search for in vain.
+//! Even while the registry works, a mirror can learn when a holder has pulled a listed tag or found
+//! a listed name deleted. It can also learn up to three listed names, which nodes share for their
+//! probes. A scheduler sees the digests that nodes search for in vain.
 //!
-//! If the Harbor projects of all images that a node knows have been deleted, that node may find the registry down.
+//! If the Harbor projects of all images that a node knows have been deleted, that node may find the
+//! registry down.
 //!
 //! | module | its job |
 //! |---|---|
@@ -146,8 +150,8 @@ impl ContentService {
             && !self.is_repository_blocked(repository)
     }
 
-    /// A registry that has never answered this node may work for its runtime, so this node's probe shows nothing. If seeds have
-    /// read it for this node, their probes count instead.
+    /// A registry that has never answered this node may work for its runtime, so this node's probe
+    /// shows nothing. If seeds have read it for this node, their probes count instead.
     async fn may_give_out(&self, upstream: &Upstream, repository: &Repository) -> bool {
         self.is_answered_by(upstream)
             || self
@@ -174,7 +178,8 @@ impl ContentService {
             .contains(upstream.name())
     }
 
-    /// In an outage each layer of a pull brings another request. After a failed probe, those are not retried.
+    /// In an outage each layer of a pull brings another request. After a failed probe, those are
+    /// not retried.
     pub fn probe_after_failure(&self, registry: &RegistryName, cause: FailureCause) {
         if cause.outage() == Some(RegistryOutage::Down)
             && !serves_models(registry)

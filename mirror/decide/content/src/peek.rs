@@ -1,12 +1,12 @@
-//! A *peek* is a request for a short range at either end of a model's file or a file: a header of safetensors or GGUF, a
-//! Parquet footer. It starts no download, and is passed through from a holder or from upstream. Any other request shows
-//! that the client wants more.
+//! A *peek* is a request for a short range at either end of a model's file or a file: a header of
+//! safetensors or GGUF, a Parquet footer. It starts no download, and is passed through from a
+//! holder or from upstream. Any other request shows that the client wants more.
 //!
-//! A client may join its peeks with later ranges. So the peeks are compared with the download before that serves a range,
-//! and the [rules for wrong bytes](crate::open) cover them too.
+//! A client may join its peeks with later ranges. So the peeks are compared with the download
+//! before that serves a range, and the [rules for wrong bytes](crate::open) cover them too.
 //!
-//! The file must be above 4 MiB. The range must be within 1/256 of the file from an end (128 KiB to 32 MiB), and no longer
-//! than 6 MiB or that distance, nor than an eighth of the file.
+//! The file must be above 4 MiB. The range must be within 1/256 of the file from an end (128 KiB to
+//! 32 MiB), and no longer than 6 MiB or that distance, nor than an eighth of the file.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{ContentBody, ContentService, Descriptor, OpenError};
 
-/// A peek is at most 1/N of the content away from one of its ends, within these bounds. The header of a GGUF file has a
-/// vocabulary of several MiB, which clients read range by range.
+/// A peek is at most 1/N of the content away from one of its ends, within these bounds. The header
+/// of a GGUF file has a vocabulary of several MiB, which clients read range by range.
 const MARGIN_SHARE: u64 = 256;
 const MIN_MARGIN: u64 = 128 << 10;
 const MAX_MARGIN: u64 = 32 << 20;
@@ -43,7 +43,8 @@ const MAX_PEEKS: usize = 64;
 const MAX_REMEMBERED: u64 = 4096;
 const REMEMBERED_FOR: Duration = Duration::from_secs(3600);
 
-/// The peeks that clients have got of contents with a digest, and that no download has confirmed yet.
+/// The peeks that clients have got of contents with a digest, and that no download has confirmed
+/// yet.
 #[derive(Debug)]
 pub(crate) struct SentPeeks(LazyCache<Digest, Arc<PeeksOfContent>>);
 

@@ -1,12 +1,14 @@
 //! Downloads an image's small layers before the client asks for them.
 //!
-//! Runtimes pull three layers at a time. A small layer spends most of its time in round trips to the scheduler, the seed
-//! and the registry, so the links are idle. A runtime that lacks a layer needs all later ones too, because each is
-//! unpacked on top of those before it. So once a client has requested two missing layers of a manifest, the later small
-//! ones are downloaded in the background. A client that wants a single layer, or ranges of layers, starts nothing.
+//! Runtimes pull three layers at a time. A small layer spends most of its time in round trips to
+//! the scheduler, the seed and the registry, so the links are idle. A runtime that lacks a layer
+//! needs all later ones too, because each is unpacked on top of those before it. So once a client
+//! has requested two missing layers of a manifest, the later small ones are downloaded in the
+//! background. A client that wants a single layer, or ranges of layers, starts nothing.
 //!
-//! A request for a layer does not name its image. Where several manifests list the layer, only the later layers that all of
-//! them have are prefetched. Each layer is resolved as the requesting client, so the registry decides about private ones.
+//! A request for a layer does not name its image. Where several manifests list the layer, only the
+//! later layers that all of them have are prefetched. Each layer is resolved as the requesting
+//! client, so the registry decides about private ones.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -29,7 +31,8 @@ use crate::{Caller, CallerKind, ContentService, Descriptor};
 
 /// The most bytes that are wasted for a client that cancels its pull.
 const MAX_BYTES: u64 = 64 << 20;
-/// Prefetches of one image at a time. With fewer, nodes drift apart and take more layers from the seed; more cost memory.
+/// Prefetches of one image at a time. With fewer, nodes drift apart and take more layers from the
+/// seed; more cost memory.
 const CONCURRENCY: usize = 32;
 /// The registry is asked about each private layer. A runtime asks for as many at a time.
 const RESOLVE_CONCURRENCY: usize = 3;
@@ -73,7 +76,8 @@ struct RecentManifest {
 type Layer = (Digest, u64);
 
 impl RecentManifest {
-    /// The layers after the first that the client lacks; `None` if the manifest does not list `missing`.
+    /// The layers after the first that the client lacks; `None` if the manifest does not list
+    /// `missing`.
     fn layers_after(&mut self, missing: &Digest) -> Option<Vec<Layer>> {
         let layers = self.layers.get_or_insert_with(|| layers(&self.content));
         let position = |digest: &Digest| layers.iter().position(|(layer, _)| layer == digest);
@@ -103,7 +107,8 @@ impl RecentManifests {
         });
     }
 
-    /// Records a request for a blob that the store lacks. Returns the layers to prefetch, each only once.
+    /// Records a request for a blob that the store lacks. Returns the layers to prefetch, each only
+    /// once.
     fn missed(&self, now: Instant, repository: &Repository, digest: &Digest) -> Vec<Layer> {
         let mut recent = self.0.lock();
         recent.retain(|one| now < one.fetched_at + MANIFEST_LIFETIME);
@@ -158,7 +163,8 @@ impl Prefetcher {
         }
     }
 
-    /// Called when a client gets a manifest, or only its headers: a runtime that has the manifest may still lack layers.
+    /// Called when a client gets a manifest, or only its headers: a runtime that has the manifest
+    /// may still lack layers.
     pub fn manifest_served(&self, manifest: &Descriptor) {
         if let Some(repository) = manifest.repository() {
             self.recent

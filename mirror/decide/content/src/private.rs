@@ -1,7 +1,7 @@
 //! The parts that serve private content, and what the service does with them for other nodes.
 //!
-//! A node without room names a private blob to a seed. The seed reads it if it has credentials of its own and the node
-//! proves the key.
+//! A node without room names a private blob to a seed. The seed reads it if it has credentials of
+//! its own and the node proves the key.
 
 use darner_mirror_download::sharing::PrivateSharing;
 use darner_mirror_download::{DownloadScope, Downloads, OpenedContent};
@@ -35,7 +35,8 @@ impl PrivateContent {
         self.checker.access().store()
     }
 
-    /// Announces what is stored until the process drains. Then it waits for running downloads, and flushes the store.
+    /// Announces what is stored until the process drains. Then it waits for running downloads, and
+    /// flushes the store.
     pub async fn run(self) {
         self.sharing.announce().await;
         self.downloads.idle().await;
@@ -44,8 +45,8 @@ impl PrivateContent {
 }
 
 impl ContentService {
-    /// Starts the download of a private blob with this node's own credentials, if `is_wanted` accepts its key. So a node
-    /// can have a seed read only what it may read itself.
+    /// Starts the download of a private blob with this node's own credentials, if `is_wanted`
+    /// accepts its key. So a node can have a seed read only what it may read itself.
     pub async fn start_as_operator(
         &self,
         repository: &Repository,
@@ -72,7 +73,8 @@ impl ContentService {
         }
     }
 
-    /// With which nodes the content is exchanged. For a private blob that may cost a request to upstream.
+    /// With which nodes the content is exchanged. For a private blob that may cost a request to
+    /// upstream.
     pub fn scope_of<'a>(&'a self, content: &'a Descriptor) -> BoxFuture<'a, DownloadScope> {
         Box::pin(async move {
             match (self.private_of(content), content.repository()) {

@@ -1,18 +1,20 @@
-//! Serves held content as public under a registry's name only after that registry has sent matching bytes to an anonymous
-//! request. A manifest, a `HEAD` and containerd's labels can name any digest, so they prove nothing.
+//! Serves held content as public under a registry's name only after that registry has sent matching
+//! bytes to an anonymous request. A manifest, a `HEAD` and containerd's labels can name any digest,
+//! so they prove nothing.
 //!
-//! The usual proof is the download itself, whose [provenance](darner_mirror_download::provenance) names the registry.
-//! Each part of a response is checked against that, wherever its bytes are from. For other bytes, the node asks the holders,
-//! the repository's owners and the nodes that know it for their proof, and then the registry for an [excerpt](excerpts):
+//! The usual proof is the download itself, whose [provenance](darner_mirror_download::provenance)
+//! names the registry. Each part of a response is checked against that, wherever its bytes are
+//! from. For other bytes, the node asks the holders, the repository's owners and the nodes that
+//! know it for their proof, and then the registry for an [excerpt](excerpts):
 //!
 //! | content | the registry must send |
 //! |---|---|
 //! | imported or private, a file, a manifest | all of it, since a registry that knows a part must get no byte |
 //! | public in another registry, presumed public, or only in public images of the runtime | a range at a random offset |
 //!
-//! Content is *presumed* public if it was stored as public without its senders. Pods get such content
-//! only with a proof. Other clients keep it without one, as an upgrade promises, unless this node knows it as imported or private.
-//! Then they need the proof while the registry answers.
+//! Content is *presumed* public if it was stored as public without its senders. Pods get such
+//! content only with a proof. Other clients keep it without one, as an upgrade promises, unless
+//! this node knows it as imported or private. Then they need the proof while the registry answers.
 
 pub mod excerpts;
 pub(crate) mod listed;
@@ -48,7 +50,8 @@ use excerpts::{Excerpt, ExcerptCache, ExcerptHash, ExcerptRequest, ProofFailure}
 
 /// How long a runtime waits for the proof of presumed content.
 const PRESUMED_WAIT: Duration = Duration::from_millis(1500);
-/// The same if the repository's last request has got no answer. In an outage each layer costs this much.
+/// The same if the repository's last request has got no answer. In an outage each layer costs this
+/// much.
 const PRESUMED_WAIT_IN_OUTAGE: Duration = Duration::from_millis(200);
 const MAX_HOLDERS_ASKED: usize = 8;
 
@@ -257,8 +260,8 @@ impl ContentService {
         *self.0.proofs.private_in_runtime.lock() = blobs;
     }
 
-    /// Proves a file of the runtime, which all nodes can read afterwards. So no other node is trusted: the hash of the
-    /// excerpt must match the file.
+    /// Proves a file of the runtime, which all nodes can read afterwards. So no other node is
+    /// trusted: the hash of the excerpt must match the file.
     pub fn prove_runtime_file<'a>(
         &'a self,
         repository: &'a Repository,
@@ -392,8 +395,8 @@ impl ContentService {
             || self.private_size_of(digest).is_some()
     }
 
-    /// `None` if a node has the proof. In an outage a slow holder may have the only one, so its answer counts
-    /// for as long as the registry has given none.
+    /// `None` if a node has the proof. In an outage a slow holder may have the only one, so its
+    /// answer counts for as long as the registry has given none.
     async fn excerpt_unless_proved(
         &self,
         request: &ExcerptRequest,

@@ -1,8 +1,8 @@
 //! Keeps the names that runtimes and operators use ready for an outage, whatever pods request.
 //!
-//! Look-ups are shared, so they do not know their clients, and write unprotected records. Once a caller other than a pod has
-//! its answer, the node protects the records of that name in its own store and at the repository's owners. The store gives
-//! all other records a bounded share.
+//! Look-ups are shared, so they do not know their clients, and write unprotected records. Once a
+//! caller other than a pod has its answer, the node protects the records of that name in its own
+//! store and at the repository's owners. The store gives all other records a bounded share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +90,8 @@ impl ContentService {
         let name = ResolveRequest::new(repository, target, ResolveMode::Held);
         self.in_background(async move {
             service.protect_everywhere(&name).await;
-            // The look-up of a preheated tag, or its copy to the second owner, may have been under way.
+            // The look-up of a preheated tag, or its copy to the second owner, may have been under
+            // way.
             if digest_of(&name.target).is_none() {
                 sleep(timeouts::OWNER_ANSWER).await;
                 service.protect_everywhere(&name).await;
@@ -111,7 +112,8 @@ impl ContentService {
         join_all(owners.iter().map(|owner| parts.peers.protect(owner, name))).await;
     }
 
-    /// Another node reports that a client has used a manifest, or that such a manifest lists a blob.
+    /// Another node reports that a client has used a manifest, or that such a manifest lists a
+    /// blob.
     pub async fn protect_for_peer(&self, repository: &Repository, target: &ResolveTarget) {
         self.protect(repository, target).await;
         self.keep_proofs(repository, target);
@@ -145,7 +147,8 @@ impl ContentService {
         }
     }
 
-    /// Protects this node's records of a name, of its manifest, and of what that lists. Returns whether there are any.
+    /// Protects this node's records of a name, of its manifest, and of what that lists. Returns
+    /// whether there are any.
     async fn protect(&self, repository: &Repository, target: &ResolveTarget) -> bool {
         let (store, mut targets) = (&self.0.public.parts().store, vec![target.clone()]);
         let digest = self.recorded_digest(repository, target);

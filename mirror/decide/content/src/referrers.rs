@@ -1,4 +1,5 @@
-//! The lists of referrers that the cluster holds: those of imported images, and the last public ones.
+//! The lists of referrers that the cluster holds: those of imported images, and the last public
+//! ones.
 
 use bytes::Bytes;
 use darner_mirror_name_lookup::names::Asker;
@@ -44,8 +45,8 @@ impl ContentService {
         Some(Ok(index.to_string().into()))
     }
 
-    /// Has the cluster read the list that anonymous clients get, if that or its subject is public. Returns whether there is no need to
-    /// try again.
+    /// Has the cluster read the list that anonymous clients get, if that or its subject is public.
+    /// Returns whether there is no need to try again.
     pub async fn learn_referrers(
         &self,
         repository: &Repository,
@@ -69,7 +70,8 @@ impl ContentService {
         has_ended
     }
 
-    /// The last public list that a node has. No node keeps a private one, so that of an image that is open in an outage is empty.
+    /// The last public list that a node has. No node keeps a private one, so that of an image that
+    /// is open in an outage is empty.
     pub async fn last_referrers(
         &self,
         repository: &Repository,

@@ -1,10 +1,11 @@
-//! [Renews](darner_mirror_name_lookup::names::Resolver::renew) the names of the public images that this node holds, since no pull
-//! does that for an image that simply runs.
+//! [Renews](darner_mirror_name_lookup::names::Resolver::renew) the names of the public images that
+//! this node holds, since no pull does that for an image that simply runs.
 //!
-//! It is the same for images in containerd, for those from before the install, and for the store of a Docker or Podman host.
+//! It is the same for images in containerd, for those from before the install, and for the store of
+//! a Docker or Podman host.
 //!
-//! In an outage, a new node needs the owners' records of a tag. So a holder also tells each tag to a new owner, and to one that
-//! answers pings again.
+//! In an outage, a new node needs the owners' records of a tag. So a holder also tells each tag to
+//! a new owner, and to one that answers pings again.
 
 mod held_names;
 mod schedule;
@@ -47,7 +48,8 @@ impl ContentService {
                 let mut owners = parts.swarm.watch_owners();
                 let mut returns = parts.peers.reachability().watch_returning_nodes();
                 sleep(FIRST_ROUND_AFTER).await;
-                // A new owner starts a round on all nodes at once. That round leaves this time alone, so regular rounds stay apart.
+                // A new owner starts a round on all nodes at once. That round leaves this time
+                // alone, so regular rounds stay apart.
                 let mut regular_at = Instant::now();
                 loop {
                     let listed = identities(&owners.borrow_and_update());

@@ -1,8 +1,8 @@
-//! Fetches corrupt or missing content again, from other nodes or upstream, before a client asks for it. The store
-//! reports the damage. Content that cannot be fetched now is fetched on demand.
+//! Fetches corrupt or missing content again, from other nodes or upstream, before a client asks for
+//! it. The store reports the damage. Content that cannot be fetched now is fetched on demand.
 //!
-//! No client waits, so private content is fetched with the operator's credentials, as in a preheat. Without them, the next
-//! client that requests it fetches it.
+//! No client waits, so private content is fetched with the operator's credentials, as in a preheat.
+//! Without them, the next client that requests it fetches it.
 
 use std::time::Duration;
 

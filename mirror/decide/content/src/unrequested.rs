@@ -1,9 +1,11 @@
-//! Keeps the blobs of a public image that its runtime never requests, since a new node needs them in an outage.
+//! Keeps the blobs of a public image that its runtime never requests, since a new node needs them
+//! in an outage.
 //!
 //! - A manifest may contain its config. The node stores it from there.
-//! - A runtime skips the layers that it has unpacked for another image, also if that image has them compressed differently. If no
-//!   node has such a blob, the repository's first owner fetches it.
-//! - containerd fetches tar layers only to unpack them, so it skips those of an artifact. The owner fetches them too.
+//! - A runtime skips the layers that it has unpacked for another image, also if that image has them
+//!   compressed differently. If no node has such a blob, the repository's first owner fetches it.
+//! - containerd fetches tar layers only to unpack them, so it skips those of an artifact. The owner
+//!   fetches them too.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -115,7 +117,8 @@ impl ContentService {
     }
 }
 
-/// The image's layers that another image in the store has under another digest, on top of the same layers. Blocks.
+/// The image's layers that another image in the store has under another digest, on top of the same
+/// layers. Blocks.
 fn repacked_layers(store: &ContentStore, manifest: Digest) -> HashSet<Digest> {
     let Some(own) = layers_of(store, &manifest) else {
         return HashSet::new();

@@ -1,14 +1,17 @@
-//! Passes content through to a client without storing it, because the store has no room or the runtime will keep it anyway.
-//! The node takes part in the swarm all the same.
+//! Passes content through to a client without storing it, because the store has no room or the
+//! runtime will keep it anyway. The node takes part in the swarm all the same.
 //!
-//! Afterwards the store offers the runtime's file, with the signed piece hashes that other nodes need to read it.
+//! Afterwards the store offers the runtime's file, with the signed piece hashes that other nodes
+//! need to read it.
 //!
-//! One node with room still stores a new layer: a seed, or else the first mirror. It keeps the layer whatever the runtimes do, reads
-//! upstream on more connections, and goes on if its client leaves.
+//! One node with room still stores a new layer: a seed, or else the first mirror. It keeps the
+//! layer whatever the runtimes do, reads upstream on more connections, and goes on if its client
+//! leaves.
 //!
-//! A node with room writes no copy of a layer that two other mirrors hold, unless containerd discards layers. Above 4 MiB
-//! it is enough that one other node has or fetches it. With `concurrent_layer_fetch_buffer`, a node without room shares a
-//! layer only after the pull, and only if it is public. Two clients of one node do not share a window.
+//! A node with room writes no copy of a layer that two other mirrors hold, unless containerd
+//! discards layers. Above 4 MiB it is enough that one other node has or fetches it. With
+//! `concurrent_layer_fetch_buffer`, a node without room shares a layer only after the pull, and
+//! only if it is public. Two clients of one node do not share a window.
 
 use std::io;
 use std::ops::Range;
@@ -44,7 +47,8 @@ type Opened = Result<(ContentBody, ServedFrom), OpenError>;
 type ByteChunks = BoxStream<'static, io::Result<Bytes>>;
 
 impl ContentService {
-    /// Whether a download would evict content that other nodes may still need, and that no seed has.
+    /// Whether a download would evict content that other nodes may still need, and that no seed
+    /// has.
     pub(crate) fn spares_room_for_peers(&self, content: &Descriptor) -> bool {
         let parts = self.own_downloads(content).parts();
         let is_needed = || {
@@ -142,8 +146,8 @@ impl ContentService {
         let mut passing = self
             .pass_through(content, &origin, &response.ranges, reason)
             .await;
-        // Slow clients may keep all memory for minutes. No headers go out meanwhile, so that the request's deadline
-        // ends the wait with an error, and the client falls back.
+        // Slow clients may keep all memory for minutes. No headers go out meanwhile, so that the
+        // request's deadline ends the wait with an error, and the client falls back.
         passing.reserve().await;
         let opening = response.open(passing, headers_at);
         with_early_headers(sleep_until(headers_at), opening.boxed()).await
@@ -195,7 +199,8 @@ struct UnstoredResponse {
     ranges: Vec<Range<u64>>,
     client: ClientKind,
     reason: PassThroughReason,
-    /// The digest of the bytes so far; `None` unless the client reads all of a content that has one.
+    /// The digest of the bytes so far; `None` unless the client reads all of a content that has
+    /// one.
     chain: Option<Mutex<DigestChain>>,
     /// Set once all pieces have passed.
     map: Mutex<Option<PieceMap>>,
@@ -347,7 +352,8 @@ impl UnstoredResponse {
         if let Some(senders) = blob.provenance.as_ref().and_then(|it| it.senders()) {
             store.add_senders(&blob.digest, &senders);
         }
-        // The mirror may crash before the runtime has the file, and only this record then names the file's registry.
+        // The mirror may crash before the runtime has the file, and only this record then names the
+        // file's registry.
         if blob.is_private {
             store.add_senders(&blob.digest, &Senders::only(&passed.registry));
             store.save_records();

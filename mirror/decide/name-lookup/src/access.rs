@@ -1,8 +1,9 @@
 //! Decides which clients may read private content, and stores it separately.
 //!
-//! The decision is upstream's alone: it gets the client's own request, with the client's credentials. If that succeeds, the
-//! client has a *grant* for that content for a few minutes. Grants are kept in memory under an HMAC of registry, repository
-//! and credentials, and never contain the credentials themselves. [`grants`] keeps them without I/O; [`checker`] asks
+//! The decision is upstream's alone: it gets the client's own request, with the client's
+//! credentials. If that succeeds, the client has a *grant* for that content for a few minutes.
+//! Grants are kept in memory under an HMAC of registry, repository and credentials, and never
+//! contain the credentials themselves. [`grants`] keeps them without I/O; [`checker`] asks
 //! upstream.
 //!
 //! Private content has its own store and downloads. Content in that store is readable only with a

@@ -1,11 +1,13 @@
 //! The repositories, tags and blobs that operators have blocked.
 //!
-//! A runtime that is refused a tag resolves it at the registry, and then asks the mirror for that digest. So a blocked
-//! tag is resolved before it is refused, and the manifest is refused by its digest too. That ends when a client
-//! asks for the same manifest by a tag that is not blocked, since that client's runtime asks for the digest next.
+//! A runtime that is refused a tag resolves it at the registry, and then asks the mirror for that
+//! digest. So a blocked tag is resolved before it is refused, and the manifest is refused by its
+//! digest too. That ends when a client asks for the same manifest by a tag that is not blocked,
+//! since that client's runtime asks for the digest next.
 //!
-//! A digest blocks only what the mirror knows by that digest. It covers neither a file that is requested by URL alone, nor
-//! a model's small file, which the Hub lists by its git hash, nor a connection that the proxy only tunnels.
+//! A digest blocks only what the mirror knows by that digest. It covers neither a file that is
+//! requested by URL alone, nor a model's small file, which the Hub lists by its git hash, nor a
+//! connection that the proxy only tunnels.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Coalesces concurrent look-ups or checks of the same key into one (single flight).
 //!
-//! A caller joins only a look-up that begins after the caller has arrived: an earlier one may miss a push. All callers
-//! that arrive during a look-up share the next one, which begins when the earlier ones have ended, and after
-//! `max_wait` at the latest.
+//! A caller joins only a look-up that begins after the caller has arrived: an earlier one may miss
+//! a push. All callers that arrive during a look-up share the next one, which begins when the
+//! earlier ones have ended, and after `max_wait` at the latest.
 //!
-//! A look-up continues after its callers have left. So if a registry is slower than the clients' timeout, the next
-//! client still gets the answer.
+//! A look-up continues after its callers have left. So if a registry is slower than the clients'
+//! timeout, the next client still gets the answer.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-/// The limit on look-ups that continue without callers. Further ones end with their callers, whose number the listeners
-/// limit.
+/// The limit on look-ups that continue without callers. Further ones end with their callers, whose
+/// number the listeners limit.
 const MAX_DETACHED: usize = 1000;
 /// The timeout for a look-up without callers.
 const DETACHED_TIMEOUT: Duration = Duration::from_secs(120);
@@ -80,7 +80,8 @@ where
         self.live.lock().flights.get(key)?.last()?.flight.upgrade()
     }
 
-    /// Joins a look-up for `key` that begins at `since` or later, or with `None` any. If there is none, `lookup` becomes it.
+    /// Joins a look-up for `key` that begins at `since` or later, or with `None` any. If there is
+    /// none, `lookup` becomes it.
     pub(crate) fn join(
         &self,
         key: K,

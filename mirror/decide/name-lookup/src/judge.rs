@@ -1,6 +1,8 @@
-//! Decides what a registry's refusal means. Nothing else withdraws a name, or takes a refusal for a failure.
+//! Decides what a registry's refusal means. Nothing else withdraws a name, or takes a refusal for a
+//! failure.
 //!
-//! A registry that is down may still refuse: a gateway without a route responds with 404, and Harbor without its database with
+//! A registry that is down may still refuse: a gateway without a route responds with 404, and
+//! Harbor without its database with
 //! 401. Only the [probe](Upstream::probe) tells that from an answer.
 
 use darner_mirror_upstream::{
@@ -51,7 +53,8 @@ pub fn judge(status: u16, sender: RefusedSender, verdict: RegistryHealth) -> Jud
     })
 }
 
-/// Probes as far as [`judge`] needs it. Clients ask for missing names all day, so only a refusal that `is_in_doubt` gets a probe.
+/// Probes as far as [`judge`] needs it. Clients ask for missing names all day, so only a refusal
+/// that `is_in_doubt` gets a probe.
 pub async fn judge_refusal(
     upstream: &Upstream,
     refusal: &UpstreamRefusal,

@@ -1,11 +1,13 @@
 //! Finds out what anonymous clients get for a tag or a digest, and so whether content is public.
 //!
-//! Only content that upstream serves anonymously is recorded and shared. Whether such an answer stands for a client is
-//! decided by the content service. One node, the repository's first *owner*, asks upstream for the whole cluster.
+//! Only content that upstream serves anonymously is recorded and shared. Whether such an answer
+//! stands for a client is decided by the content service. One node, the repository's first *owner*,
+//! asks upstream for the whole cluster.
 //!
-//! A look-up uses this node's record if it is fresh. By default a tag's record never is: each look-up has upstream checked,
-//! and [`coalescing`] keeps that to about one request at a time. A request goes on however long it takes; each caller has
-//! its own timeout. If the look-up fails, the caller may [`search`] for what the cluster holds.
+//! A look-up uses this node's record if it is fresh. By default a tag's record never is: each
+//! look-up has upstream checked, and [`coalescing`] keeps that to about one request at a time. A
+//! request goes on however long it takes; each caller has its own timeout. If the look-up fails,
+//! the caller may [`search`] for what the cluster holds.
 //!
 //! | module | its job |
 //! |---|---|
@@ -94,7 +96,8 @@ pub enum Asker {
     Client,
     /// A client that has sent `GET`, which the registry may answer differently from `HEAD`.
     ClientWithGet,
-    /// A client whose own request decides if anonymous clients are refused. So an owner's refusal needs no check.
+    /// A client whose own request decides if anonymous clients are refused. So an owner's refusal
+    /// needs no check.
     ClientWithOwnRequest,
     /// Another node, which takes this one for an owner.
     Peer,
@@ -150,7 +153,8 @@ impl Resolver {
                 return LookupAnswer::Found(found);
             }
             let answer = self.join(repository, target, asker, budget).await;
-            // A tag is checked with `HEAD`, and the registry may refuse only the `GET` that this client has sent.
+            // A tag is checked with `HEAD`, and the registry may refuse only the `GET` that this
+            // client has sent.
             if let LookupAnswer::Found(found) = &answer
                 && asker == Asker::ClientWithGet
                 && digest_of(target).is_none()
@@ -178,7 +182,8 @@ impl Resolver {
         budget: &'a RequestBudget,
     ) -> BoxFuture<'a, LookupAnswer> {
         Box::pin(async move {
-            // A mirror may be unable to reach upstream itself, but a seed must not take the answer from another's cache.
+            // A mirror may be unable to reach upstream itself, but a seed must not take the answer
+            // from another's cache.
             let is_seed = self.nodes.swarm.me().role == Role::Seed;
             let owners = if is_seed {
                 Vec::new()
@@ -208,7 +213,8 @@ impl Resolver {
             .keep_tag(repository, tag, &ClaimedRecord::new(digest, at_ms));
     }
 
-    /// Without seeds a look-up asks no other node about a tag, although the owners may have a route that this node lacks.
+    /// Without seeds a look-up asks no other node about a tag, although the owners may have a route
+    /// that this node lacks.
     pub fn have_mirrors_look_up<'a>(
         &'a self,
         repository: &'a Repository,
@@ -244,7 +250,8 @@ impl Resolver {
         Box::pin(self.nodes.is_held(repository, target, RefusalKind::Target))
     }
 
-    /// Whether anonymous clients were given any content of the repository, and have not been refused it since.
+    /// Whether anonymous clients were given any content of the repository, and have not been
+    /// refused it since.
     pub fn is_public(&self, repository: &Repository) -> bool {
         self.nodes.records.store.public_since(repository).is_some()
     }
@@ -281,13 +288,15 @@ impl Resolver {
         })
     }
 
-    /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
-    /// differing record is just marked stale. A seed, or a node that knows one, then looks the tag up in the background.
+    /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are
+    /// trusted with tags, so a differing record is just marked stale. A seed, or a node that knows
+    /// one, then looks the tag up in the background.
     pub fn expect_tag(&self, repository: &Repository, tag: &Tag, digest: &Digest) {
         let records = &self.nodes.records;
         let latest = now_ms().saturating_sub(records.fresh_for_ms(repository));
         records.age_tag(repository, tag, digest, latest);
-        // A look-up of a fresh record would only answer later callers with it, also after the next report.
+        // A look-up of a fresh record would only answer later callers with it, also after the next
+        // report.
         let record = records.store.tag(repository, tag);
         let is_fresh = record.is_some_and(|record| record.checked_ms > latest);
         if self.nodes.has_seeds(repository) && !is_fresh {
@@ -344,8 +353,9 @@ impl Resolver {
         })
     }
 
-    /// Withdraws a manifest that upstream has refused in a request which began at `since`, unless upstream has sent it since. A
-    /// look-up cannot find that out while a rate limit stops its requests.
+    /// Withdraws a manifest that upstream has refused in a request which began at `since`, unless
+    /// upstream has sent it since. A look-up cannot find that out while a rate limit stops its
+    /// requests.
     pub fn withdraw_unless_sent<'a>(
         &'a self,
         repository: &'a Repository,
@@ -375,7 +385,8 @@ impl Resolver {
         })
     }
 
-    /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.
+    /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being
+    /// served.
     pub fn withdrawn_at(
         &self,
         repository: &Repository,
@@ -384,7 +395,8 @@ impl Resolver {
         self.nodes.records.withdrawn_at(repository, target)
     }
 
-    /// The Unix milliseconds at which this node stops serving a public repository in an outage, or a tag of it; 0 if it has.
+    /// The Unix milliseconds at which this node stops serving a public repository in an outage, or
+    /// a tag of it; 0 if it has.
     pub fn served_until_ms(&self, repository: &Repository, tag: Option<(&Tag, &TagRecord)>) -> u64 {
         self.nodes
             .records
@@ -449,8 +461,8 @@ pub fn background_budget() -> RequestBudget {
     RequestBudget::until(Instant::now() + timeouts::SILENT_REGISTRY)
 }
 
-/// The earliest time, in Unix milliseconds, at which `repository` must have been public for its content to be served in an
-/// outage.
+/// The earliest time, in Unix milliseconds, at which `repository` must have been public for its
+/// content to be served in an outage.
 pub fn public_horizon_ms(upstreams: &Upstreams, repository: &Repository) -> u64 {
     let upstream = upstreams.get(&repository.registry);
     let tag_stale = upstream.map_or(Some(MAX_STALE_AGE), |upstream| upstream.tag_stale());

@@ -1,27 +1,31 @@
-//! Which bytes of a blob are its sample. The choice depends on the bytes alone, so that a node which reads them from the
-//! registry and one which holds the blob agree. Pure.
+//! Which bytes of a blob are its sample. The choice depends on the bytes alone, so that a node
+//! which reads them from the registry and one which holds the blob agree. Pure.
 //!
-//! The end comes first: in a compressed layer it depends on all that precedes it. A window that is mostly padding could be
-//! guessed, and is skipped.
+//! The end comes first: in a compressed layer it depends on all that precedes it. A window that is
+//! mostly padding could be guessed, and is skipped.
 //!
-//! A sample has 2 KiB. If the registry ignores ranges, it comes from the start of the blob. The media type in the
-//! blob's link records that.
+//! A sample has 2 KiB. If the registry ignores ranges, it comes from the start of the blob. The
+//! media type in the blob's link records that.
 //!
-//! A server that cannot seek reads the whole layer for each node's sample, and gets no other ranges.
+//! A server that cannot seek reads the whole layer for each node's sample, and gets no other
+//! ranges.
 
 use std::collections::HashSet;
 use std::ops::Range;
 
-/// Smaller blobs are not shared. Reading one whole costs about as much as sampling it, and configurations hold secrets.
+/// Smaller blobs are not shared. Reading one whole costs about as much as sampling it, and
+/// configurations hold secrets.
 pub const MIN_SHARED_SIZE: u64 = (32 << 10) + 1;
 const WINDOW: u64 = 2 << 10;
 /// GNU tar fills its last record of 10 KiB with zeros, after 1 KiB of zeros that ends the archive.
 const TAR_PADDING: u64 = 11 << 10;
-/// A sample has this many different runs of eight bytes: more than a tar header, or a repeated pattern of padding.
+/// A sample has this many different runs of eight bytes: more than a tar header, or a repeated
+/// pattern of padding.
 const MIN_DIFFERENT_RUNS: usize = 192;
 /// Of a registry that ignores ranges, this much of the start is searched instead.
 pub const SEARCHED_START: u64 = 32 << 10;
-/// The media type in the link of a blob that such a registry has sent. A holder then offers the key from the start too.
+/// The media type in the link of a blob that such a registry has sent. A holder then offers the key
+/// from the start too.
 pub const WITHOUT_RANGES: &str = "application/octet-stream; ranges=none";
 
 /// The windows to try, in order, for a blob of at least [`MIN_SHARED_SIZE`] bytes.

@@ -34,7 +34,8 @@ pub fn unrecorded_senders(store: &ContentStore, digest: &Digest) -> Senders {
     }
 }
 
-/// The Hub sends no manifests: nodes make them from its lists of files, so a publisher cannot choose their digests.
+/// The Hub sends no manifests: nodes make them from its lists of files, so a publisher cannot
+/// choose their digests.
 pub fn is_manifest_proved(store: &ContentStore, repository: &Repository, digest: &Digest) -> bool {
     serves_models(&repository.registry) || store.is_sent_by(&repository.registry, digest)
 }

@@ -1,5 +1,5 @@
-//! Serves files of any kind from any HTTP server to programs of this node. Files that may be shared are
-//! downloaded by the cluster together; other requests are passed on to the host.
+//! Serves files of any kind from any HTTP server to programs of this node. Files that may be shared
+//! are downloaded by the cluster together; other requests are passed on to the host.
 //!
 //! ```text
 //! request --> route --(refuse)--> refused
@@ -10,20 +10,24 @@
 //!                                 '--> task of that version --> verified pieces
 //! ```
 //!
-//! The host gets a HEAD request each time, with the client's own URL and credentials. So a cached file is
-//! served only to clients that could read it from the host, and with the host's current headers, which are
-//! not stored. What was read with credentials stays on this node, see [`with_credentials`]. The key of a file is made
-//! of its URL, size and validator (see [`darner_proto::file`]), so that versions never mix. Files that were put into
-//! the cluster, and files for which a client gives the digest, are stored by digest, like blobs.
+//! The host gets a HEAD request each time, with the client's own URL and credentials. So a cached
+//! file is served only to clients that could read it from the host, and with the host's current
+//! headers, which are not stored. What was read with credentials stays on this node, see
+//! [`with_credentials`]. The key of a file is made of its URL, size and validator (see
+//! [`darner_proto::file`]), so that versions never mix. Files that were put into the cluster, and
+//! files for which a client gives the digest, are stored by digest, like blobs.
 //!
-//! A URL may contain a signature, so schedulers do not get it. A node that wants the file sends the URL to the nodes
-//! that it gets pieces from. A seed with a lease waits three seconds for the URL, then returns the lease.
+//! A URL may contain a signature, so schedulers do not get it. A node that wants the file sends the
+//! URL to the nodes that it gets pieces from. A seed with a lease waits three seconds for the URL,
+//! then returns the lease.
 //!
-//! If the file changes during a download, the task fails, and clients cannot resume with the new version. The addresses of files, redirects included, pass the same
-//! checks as those of registries.
+//! If the file changes during a download, the task fails, and clients cannot resume with the new
+//! version. The addresses of files, redirects included, pass the same checks as those of
+//! registries.
 //!
-//! A mirror serves files only if `[registry] listen` is a loopback address. A range request from the middle of a file downloads the
-//! whole file, so a huge file of which clients read only a little needs a `straight` route.
+//! A mirror serves files only if `[registry] listen` is a loopback address. A range request from
+//! the middle of a file downloads the whole file, so a huge file of which clients read only a
+//! little needs a `straight` route.
 
 mod by_digest;
 mod forward;
@@ -245,7 +249,8 @@ impl FileFront {
         Ok(self.count(reply, file))
     }
 
-    /// A response breaks off if its file changes. The client would then resume with the rest of another version.
+    /// A response breaks off if its file changes. The client would then resume with the rest of
+    /// another version.
     fn remember_if_cut_off(&self, body: Body, url: Digest, version: Digest) -> Body {
         let cut_off = self.cut_off.clone();
         Body::from_stream(body.into_data_stream().or_else(move |error| {

@@ -11,14 +11,17 @@
 //! Without a route, only the hosts of configured registries are allowed. Host names are resolved
 //! here, and the connection goes to the same addresses that were checked.
 //!
-//! Redirects are passed on to the client, so a file is known by its final URL. Large files of models are shared through the
-//! proxy only with `HF_HUB_DISABLE_XET=1`.
+//! Redirects are passed on to the client, so a file is known by its final URL. Large files of
+//! models are shared through the proxy only with `HF_HUB_DISABLE_XET=1`.
 //!
-//! Through the proxy, Docker 23 and later can share private images from any configured registry within the CA's name constraints:
+//! Through the proxy, Docker 23 and later can share private images from any configured registry
+//! within the CA's name constraints:
 //!
 //! 1. Put the CA certificate into the system's trust store.
-//! 2. In `daemon.json`, set `proxies.http-proxy` and `proxies.https-proxy` to `http://127.0.0.1:7425`, and restart Docker.
-//! 3. For Docker Hub, add a `straight` route for `production.cloudflare.docker.com`. List a plain HTTP registry in `insecure-registries`.
+//! 2. In `daemon.json`, set `proxies.http-proxy` and `proxies.https-proxy` to
+//!    `http://127.0.0.1:7425`, and restart Docker.
+//! 3. For Docker Hub, add a `straight` route for `production.cloudflare.docker.com`. List a plain
+//!    HTTP registry in `insecure-registries`.
 //!
 //! Docker can then pull only from registries that are built in, or have an entry or a route.
 

@@ -1,5 +1,6 @@
-//! The service for files. It finds files by digest in the cluster, and takes them from clients. [`version`] describes files
-//! by URL. The [content service](darner_mirror_content::ContentService) reads the bytes of what is described here.
+//! The service for files. It finds files by digest in the cluster, and takes them from clients.
+//! [`version`] describes files by URL. The [content service](darner_mirror_content::ContentService)
+//! reads the bytes of what is described here.
 
 mod blocks;
 mod replicas;
@@ -123,7 +124,8 @@ impl FileService {
         Ok(Descriptor::public(digest, size, None))
     }
 
-    /// Stores a file and makes it available to the cluster. `chunks` are read only if the store lacks the file.
+    /// Stores a file and makes it available to the cluster. `chunks` are read only if the store
+    /// lacks the file.
     pub async fn put<E>(
         &self,
         digest: Digest,

@@ -1,6 +1,8 @@
-//! Finds the nodes that could keep imported content, and those that do, by keys that they announce to the schedulers.
+//! Finds the nodes that could keep imported content, and those that do, by keys that they announce
+//! to the schedulers.
 //!
-//! A scheduler names only a few holders of a key. So each node also announces the key of one part of its group.
+//! A scheduler names only a few holders of a key. So each node also announces the key of one part
+//! of its group.
 
 use darner_mirror_peer_client::SwarmHandle;
 use darner_proto::digest::Digest;

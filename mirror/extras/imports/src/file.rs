@@ -35,7 +35,8 @@ impl ImportsFile {
         Self(data_dir.join(IMPORTS_FILE))
     }
 
-    /// A damaged file gives an empty list, since the manager or other nodes have the entries too. Blocks.
+    /// A damaged file gives an empty list, since the manager or other nodes have the entries too.
+    /// Blocks.
     pub fn read(&self) -> Result<ImportLists, ImportsFileError> {
         let json = match fs::read(&self.0) {
             Ok(json) => json,

@@ -1,7 +1,7 @@
 //! Imported images: this node's copy of their list, and the copies of their content in the cluster.
 //!
-//! The content is in the public store. It belongs to no repository there, so an import makes nothing else public. The
-//! [content service](darner_mirror_content) serves it.
+//! The content is in the public store. It belongs to no repository there, so an import makes
+//! nothing else public. The [content service](darner_mirror_content) serves it.
 //!
 //! | module | does |
 //! |---|---|
@@ -13,8 +13,8 @@
 //! | [`risks`] | names the images that have too few copies |
 //! | [`uploads`] | finds room for the content of `darner import` |
 //!
-//! `e2e/python/import_histories.py` checks with real processes and random histories that these keep the cluster's
-//! guarantees.
+//! `e2e/python/import_histories.py` checks with real processes and random histories that these keep
+//! the cluster's guarantees.
 
 mod discovery;
 mod file;

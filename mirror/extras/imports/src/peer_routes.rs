@@ -133,7 +133,8 @@ async fn read(body: Body) -> Result<Bytes, Invalid> {
     json.ok().and_then(Result::ok).ok_or_else(incomplete)
 }
 
-/// `GET /imports/<digest>`: a manifest. Members may read all of the public store, so this node need not know of the import yet.
+/// `GET /imports/<digest>`: a manifest. Members may read all of the public store, so this node need
+/// not know of the import yet.
 async fn manifest(
     State(serving): State<Arc<ImportPeerFront>>,
     Path(digest): Path<String>,

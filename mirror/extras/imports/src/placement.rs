@@ -1,14 +1,16 @@
 //! Decides which nodes keep each imported blob, and what this node has to do about it. Pure.
 //!
-//! Every holder picks a blob's *targets* in the same way, from the reports of the nodes. One holder sends the blob to the targets
-//! that lack it. So the nodes need not agree on the list of members, and a node without copies has nothing to do. A holder
-//! releases its copy only when it has seen all targets keep theirs. The best holder is a target in every view, so no two
-//! nodes release a blob for each other's sake.
+//! Every holder picks a blob's *targets* in the same way, from the reports of the nodes. One holder
+//! sends the blob to the targets that lack it. So the nodes need not agree on the list of members,
+//! and a node without copies has nothing to do. A holder releases its copy only when it has seen
+//! all targets keep theirs. The best holder is a target in every view, so no two nodes release a
+//! blob for each other's sake.
 //!
-//! A blob has three targets. A holder also releases a copy when workloads need the room. A released copy becomes cache,
-//! and counts again if no counted copy is left.
+//! A blob has three targets. A holder also releases a copy when workloads need the room. A released
+//! copy becomes cache, and counts again if no counted copy is left.
 //!
-//! The copies of a seed with the label `volume=ephemeral` do not count. The chart sets it for seeds without a persistent disk.
+//! The copies of a seed with the label `volume=ephemeral` do not count. The chart sets it for seeds
+//! without a persistent disk.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -33,7 +35,8 @@ pub(crate) const ME: usize = 0;
 pub(crate) enum HolderKind {
     LastingSeed,
     Mirror,
-    /// Its disk ends with its pod, so it takes a copy only for lack of other nodes, and that copy is not counted.
+    /// Its disk ends with its pod, so it takes a copy only for lack of other nodes, and that copy
+    /// is not counted.
     EphemeralSeed,
 }
 
@@ -42,7 +45,8 @@ pub(crate) struct SurveyedNode {
     pub(crate) host: Arc<Host>,
     pub(crate) position: u64,
     pub(crate) kind: HolderKind,
-    /// Another node with [`HolderStanding::Stopping`] has stopped a moment ago, and is expected back.
+    /// Another node with [`HolderStanding::Stopping`] has stopped a moment ago, and is expected
+    /// back.
     pub(crate) standing: HolderStanding,
     pub(crate) room: u64,
     pub(crate) kept_bytes: u64,
@@ -167,7 +171,8 @@ impl ClusterSurvey {
         let mut kept = Vec::new();
         let mut released_bytes = 0;
         for blob in &blobs {
-            // The worst holder knows first that it leaves, and stays the sender while better nodes get their copies.
+            // The worst holder knows first that it leaves, and stays the sender while better nodes
+            // get their copies.
             let Some(sender) = blob.holders.iter().max_by_key(|at| self.order(**at)) else {
                 plan.tasks.push(self.task(blob, None));
                 continue;
@@ -200,7 +205,8 @@ impl ClusterSurvey {
         plan
     }
 
-    /// For a node that stops: one copy of each blob that no staying node keeps. A cached copy may be the last one too.
+    /// For a node that stops: one copy of each blob that no staying node keeps. A cached copy may
+    /// be the last one too.
     pub(crate) fn plan_hand_over(
         mut self,
         lists: &ImportLists,
@@ -272,7 +278,8 @@ impl ClusterSurvey {
                 .filter(|it| self.nodes[**it].zone() == node.zone())
                 .count();
             let is_only_zone = in_its_zone == WANTED_COPIES - 1;
-            // Copies stay where they are. New ones go to nodes that have some already, so that few nodes survey each other.
+            // Copies stay where they are. New ones go to nodes that have some already, so that few
+            // nodes survey each other.
             let cost = (!holds).then(|| (node.is_crowded_by(size), node.keys.is_empty()));
             Some((
                 standing,
@@ -294,8 +301,8 @@ impl ClusterSurvey {
         }
     }
 
-    /// Releases `bytes` for workloads, beginning with the copies that are missed least. A last copy goes only when nothing is
-    /// left to hand over, and all nodes have answered.
+    /// Releases `bytes` for workloads, beginning with the copies that are missed least. A last copy
+    /// goes only when nothing is left to hand over, and all nodes have answered.
     fn yield_room(&self, mut kept: Vec<&BlobPlacement<'_>>, mut bytes: u64, plan: &mut CopyPlan) {
         // Nodes that are all short of disk yield different blobs.
         let outlasting = |blob: &BlobPlacement<'_>| {

@@ -1,10 +1,12 @@
-//! Keeps the copies of imported content: surveys the nodes, plans, and queues the transfers, again and again.
+//! Keeps the copies of imported content: surveys the nodes, plans, and queues the transfers, again
+//! and again.
 //!
-//! A round begins every five seconds, or less often among many nodes. It begins at once when the list, the owners or
-//! this node's state change.
+//! A round begins every five seconds, or less often among many nodes. It begins at once when the
+//! list, the owners or this node's state change.
 //!
-//! A holder that stops first hands over the blobs that no other node keeps, within `[shutdown] grace`. Its other copies are
-//! replaced unless it is back in 30 seconds, so a rolling upgrade moves nothing.
+//! A holder that stops first hands over the blobs that no other node keeps, within
+//! `[shutdown] grace`. Its other copies are replaced unless it is back in 30 seconds, so a rolling
+//! upgrade moves nothing.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -39,7 +41,8 @@ const PAUSE_PER_NODE: Duration = Duration::from_millis(200);
 const IDLE_PAUSE: Duration = Duration::from_secs(20);
 /// How often the node looks at its own state.
 const TICK: Duration = Duration::from_secs(1);
-/// A node that has just started may not have found the other holders, and would make needless copies.
+/// A node that has just started may not have found the other holders, and would make needless
+/// copies.
 const SETTLING: Duration = Duration::from_secs(2);
 /// An import stops waiting for its copies when no node has received a byte for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -127,7 +130,8 @@ impl ImportReplicator {
         }
     }
 
-    /// Announces this node's groups, and starts a round when its lists, its disk or the owners change.
+    /// Announces this node's groups, and starts a round when its lists, its disk or the owners
+    /// change.
     async fn follow_own_state(&self) {
         let ImportSpreader { known, swarm, .. } = self.spreader();
         let mut lists = known.watch();
@@ -261,7 +265,8 @@ impl ImportReplicator {
             .send_if_modified(|known| std::mem::replace(known, copies) != *known);
     }
 
-    /// Returns when no node can take more. `left` has the blobs that are only here, also if this is cancelled.
+    /// Returns when no node can take more. `left` has the blobs that are only here, also if this is
+    /// cancelled.
     async fn hand_over(&self, left: &mut HashSet<Digest>) {
         let ImportSpreader { known, swarm, .. } = self.spreader();
         let is_held = |digest: &Digest| known.store.size_of(digest).is_some();
@@ -334,8 +339,8 @@ impl ImportReplicator {
         })
     }
 
-    /// Waits until all images have the copies that they can get. Returns those of the image with this digest; `None` if
-    /// this node does not know of it.
+    /// Waits until all images have the copies that they can get. Returns those of the image with
+    /// this digest; `None` if this node does not know of it.
     pub(crate) async fn wait_for_copies(&self, digest: &Digest) -> Option<ImportCopies> {
         self.spreader()
             .known

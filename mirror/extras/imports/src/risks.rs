@@ -1,5 +1,5 @@
-//! Names the imported images that are lost or could be: in the node's health, and so in `darner status` and in events, and
-//! in a metric.
+//! Names the imported images that are lost or could be: in the node's health, and so in
+//! `darner status` and in events, and in a metric.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use crate::placement::{ClusterSurvey, ME};
 
 pub(crate) const HEALTH_PART: &str = "imports";
-/// One survey alone may have met a scheduler that has just started, or an import that is being copied.
+/// One survey alone may have met a scheduler that has just started, or an import that is being
+/// copied.
 const REPORT_AFTER: Duration = Duration::from_secs(8);
 const MAX_SERIES: usize = 100;
 

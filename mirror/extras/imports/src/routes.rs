@@ -12,7 +12,8 @@
 //! POST   /darner/imports/copies?image=DIGEST          returns once other nodes hold the images too
 //! ```
 //!
-//! A change of the list needs the token in the data directory. In a cluster with a manager, only the manager takes changes.
+//! A change of the list needs the token in the data directory. In a cluster with a manager, only
+//! the manager takes changes.
 
 use std::io;
 use std::str::FromStr;

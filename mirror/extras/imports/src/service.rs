@@ -1,4 +1,5 @@
-//! The service for imported images. The registry is not asked, unless the cluster has lost a part: that is then read by its digest.
+//! The service for imported images. The registry is not asked, unless the cluster has lost a part:
+//! that is then read by its digest.
 
 use bytes::Bytes;
 use darner_mirror_content::{ImageSource, ResolveError};
@@ -54,8 +55,8 @@ impl ImportService {
         Some(bytes)
     }
 
-    /// Fails if an import of `images` would take a platform from a tag. Stored entries may name no platforms, so
-    /// theirs are read from their content.
+    /// Fails if an import of `images` would take a platform from a tag. Stored entries may name no
+    /// platforms, so theirs are read from their content.
     pub(crate) async fn check_platforms(&self, images: &[ImportedImage]) -> Result<(), Invalid> {
         let lists = self.known.lists();
         for (replaced, mut successor) in lists.confirmed().replaced_by(images) {

@@ -1,7 +1,8 @@
 //! Brings the list of imported images to this node, and without a manager to the others.
 //!
-//! An import decides what a tag resolves to. So a node that has a manager takes names from no other process, and one compromised
-//! node cannot change them: what it sends stays unconfirmed. Without a manager all members are trusted alike.
+//! An import decides what a tag resolves to. So a node that has a manager takes names from no other
+//! process, and one compromised node cannot change them: what it sends stays unconfirmed. Without a
+//! manager all members are trusted alike.
 
 use std::time::Duration;
 
@@ -17,11 +18,12 @@ use tokio::time::sleep;
 
 use crate::KnownImports;
 
-/// The pauses between exchanges, which repair what either side has missed: changes are sent at once. They are short after a
-/// start or a failure.
+/// The pauses between exchanges, which repair what either side has missed: changes are sent at
+/// once. They are short after a start or a failure.
 const PAUSES: Pauses = Pauses::new(Duration::from_millis(250), Duration::from_secs(30));
 const MAX_CONCURRENT_EXCHANGES: usize = 32;
-/// More rounds than the longest list needs. Another node cannot keep an exchange open with new summaries.
+/// More rounds than the longest list needs. Another node cannot keep an exchange open with new
+/// summaries.
 const MAX_ROUNDS: usize = 200;
 
 /// Clones share the state.
@@ -139,7 +141,8 @@ impl ImportSpreader {
         Some(self.known.lists().inventory())
     }
 
-    /// Asks the owners in turn. Pauses are short at first, since the first nodes that it finds may be as new as this one.
+    /// Asks the owners in turn. Pauses are short at first, since the first nodes that it finds may
+    /// be as new as this one.
     async fn follow_members(&self) {
         let mut pause = PAUSES.first;
         for turn in 0..usize::MAX {
@@ -152,7 +155,8 @@ impl ImportSpreader {
         }
     }
 
-    /// Exchanges changes with all nodes that this one knows. Returns the number that it has not reached.
+    /// Exchanges changes with all nodes that this one knows. Returns the number that it has not
+    /// reached.
     pub(crate) async fn tell_members(&self) -> usize {
         let exchanges = stream::iter(self.members().await)
             .map(|host| async move { self.exchange_with(&host).await })
@@ -161,7 +165,8 @@ impl ImportSpreader {
         summaries.iter().filter(|it| it.is_none()).count()
     }
 
-    /// The other nodes that are known without a request: the owners, and the members of a cluster without servers.
+    /// The other nodes that are known without a request: the owners, and the members of a cluster
+    /// without servers.
     pub(crate) async fn members(&self) -> Vec<Host> {
         let live = match &self.gossip {
             Some(gossip) => gossip.live().await.unwrap_or_default(),
@@ -199,7 +204,8 @@ impl ImportSpreader {
         Some(self.exchange(send).await?.summary)
     }
 
-    /// Exchanges messages until the lists agree, or a round changes neither. Returns the other's last message.
+    /// Exchanges messages until the lists agree, or a round changes neither. Returns the other's
+    /// last message.
     async fn exchange<F: Future<Output = Option<ImportExchange>>>(
         &self,
         send: impl Fn(ImportExchange) -> F,

@@ -1,6 +1,7 @@
 //! Asks the nodes that keep imported content, and some that could, for their reports.
 //!
-//! Holders, seeds and three mirrors do that. They ask each other and a few spare nodes for their copies and their room.
+//! Holders, seeds and three mirrors do that. They ask each other and a few spare nodes for their
+//! copies and their room.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,7 +23,8 @@ const MAX_SURVEYED: usize = 256;
 const MAX_CONCURRENT_QUERIES: usize = 32;
 /// The nodes without copies in a narrow survey.
 const SPARE_NODES: usize = 6;
-/// The mirrors that count copies although they keep none, so that a loss of all holders is reported.
+/// The mirrors that count copies although they keep none, so that a loss of all holders is
+/// reported.
 const WATCHERS: usize = 3;
 /// A node is asked for this long after the last sign of it. So a survey needs no scheduler.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
@@ -127,7 +129,8 @@ impl ImportSurveyor {
         }
     }
 
-    /// Whether this node counts the copies even if it keeps none. Only nodes that were found `since` can do that for it.
+    /// Whether this node counts the copies even if it keeps none. Only nodes that were found
+    /// `since` can do that for it.
     pub(crate) fn is_watcher(&self, since: Instant) -> bool {
         let me = self.spreader.swarm.me();
         let own = position(&me.id);
@@ -151,7 +154,8 @@ impl ImportSurveyor {
 
     /// Asks the nodes that [`Self::discover`] has found.
     pub(crate) async fn survey(&self, scope: SurveyScope, query: &HolderQuery) -> ClusterSurvey {
-        // Before the others are asked. Then of two nodes that both leave, at least one sees that of the other.
+        // Before the others are asked. Then of two nodes that both leave, at least one sees that of
+        // the other.
         let own = self.holder.report(query);
         let keys = Arc::new(own.keys.iter().flatten().copied().collect());
         let mut survey = ClusterSurvey {
@@ -211,7 +215,8 @@ impl ImportSurveyor {
         selected
     }
 
-    /// A node counts and takes only copies of images that it knows, so it first gets the entries that it lacks.
+    /// A node counts and takes only copies of images that it knows, so it first gets the entries
+    /// that it lacks.
     async fn ask(
         &self,
         node: &RememberedNode,

@@ -1,7 +1,8 @@
 //! Carries out the tasks of the latest plan, many at a time.
 //!
-//! A copy is one request with the whole blob, which the receiver checks against its digest. That needs no scheduler, no
-//! trusted piece hashes and no open port of the sender, so a node that stops can still do it.
+//! A copy is one request with the whole blob, which the receiver checks against its digest. That
+//! needs no scheduler, no trusted piece hashes and no open port of the sender, so a node that stops
+//! can still do it.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;

@@ -1,7 +1,8 @@
 //! Finds room for the content of `darner import`, on this node or on others.
 //!
-//! The content has no name until all of it has arrived. Meanwhile its nodes protect it under a lease, which the command
-//! renews. So a bundle cannot evict its own beginning, and one that is abandoned becomes cache.
+//! The content has no name until all of it has arrived. Meanwhile its nodes protect it under a
+//! lease, which the command renews. So a bundle cannot evict its own beginning, and one that is
+//! abandoned becomes cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +52,8 @@ impl ImportUploads {
         }
     }
 
-    /// Renews the lease, and extends it to what the nodes hold of `images`. Returns the rest, if it fits.
+    /// Renews the lease, and extends it to what the nodes hold of `images`. Returns the rest, if it
+    /// fits.
     pub(crate) async fn prepare(
         &self,
         upload: UploadId,

@@ -67,7 +67,8 @@ pub(crate) fn refs(commit: &str) -> Response<Body> {
     json(json!({"branches": [branch], "tags": [], "converts": []}).to_string())
 }
 
-/// Writes runs of an array's elements while the client reads, so that no response holds a long list in memory.
+/// Writes runs of an array's elements while the client reads, so that no response holds a long list
+/// in memory.
 fn array(
     start: String,
     runs: impl Iterator<Item = String> + Send + 'static,

@@ -1,7 +1,8 @@
 //! Reuses the hub's own description of a model for as long as the branch stays at its commit.
 //!
-//! Loaders ask for it several times at each start, and the hub allows an address only a hundred calls a minute. A manifest
-//! could answer them, but lacks the counts of downloads that other clients want.
+//! Loaders ask for it several times at each start, and the hub allows an address only a hundred
+//! calls a minute. A manifest could answer them, but lacks the counts of downloads that other
+//! clients want.
 
 use std::time::Duration;
 
@@ -49,7 +50,8 @@ impl Default for HubDescriptions {
 }
 
 impl ModelCall<'_> {
-    /// The last description that the hub gave this request. The look-up of the branch also checks the client's access.
+    /// The last description that the hub gave this request. The look-up of the branch also checks
+    /// the client's access.
     pub(crate) async fn reused_description(
         &self,
         request: &ModelRequest,
@@ -67,7 +69,8 @@ impl ModelCall<'_> {
         is_current.then(|| crate::answers::json(last.json))
     }
 
-    /// Notes the hub's response. `None` if its body cannot be read, and the request must be sent again.
+    /// Notes the hub's response. `None` if its body cannot be read, and the request must be sent
+    /// again.
     pub(crate) async fn note_description(
         &self,
         response: Response<Body>,

@@ -2,14 +2,15 @@
 //!
 //! A manifest is doubtful in two cases:
 //!
-//! - It is stale. The cluster's look-up has failed, but the hub may answer this client: it has separate quotas for each
-//!   token and address, and for its API and its files.
-//! - The hub has reported its commit as missing. A cached branch names such a commit after its history is rewritten.
+//! - It is stale. The cluster's look-up has failed, but the hub may answer this client: it has
+//!   separate quotas for each token and address, and for its API and its files.
+//! - The hub has reported its commit as missing. A cached branch names such a commit after its
+//!   history is rewritten.
 //!
 //! That costs the hub one request, of the kind that the client would send without a mirror.
 //!
-//! After a rewritten history, one download on each node can still fail with `RevisionNotFound`. In an outage, lists lack
-//! what `expand` adds, and the only listed branch is `main`.
+//! After a rewritten history, one download on each node can still fail with `RevisionNotFound`. In
+//! an outage, lists lack what `expand` adds, and the only listed branch is `main`.
 
 use std::time::Duration;
 
@@ -36,7 +37,8 @@ const MAX_OUTDATED: u64 = 10_000;
 
 #[derive(Debug)]
 pub(crate) struct RevisionDoubts {
-    /// Revisions, each with a commit that the hub has since denied or replaced. A missing commit is paired with itself.
+    /// Revisions, each with a commit that the hub has since denied or replaced. A missing commit is
+    /// paired with itself.
     outdated: LazyCache<(Revision, String), ()>,
     /// Has an entry while the hub counts as silent.
     silent: LazyCache<(), ()>,
@@ -106,7 +108,8 @@ impl HubVerdict {
 }
 
 impl ModelCall<'_> {
-    /// The manifest that answers the request: `cached`, or that of the commit which the hub names in its place.
+    /// The manifest that answers the request: `cached`, or that of the commit which the hub names
+    /// in its place.
     pub(crate) async fn confirmed(
         &self,
         request: &ModelRequest,

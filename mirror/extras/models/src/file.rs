@@ -1,9 +1,9 @@
 //! Serves a file as a blob of its revision's repository.
 //!
-//! A public file is read anonymously, for all nodes. If the hub refuses or limits that, it is read with the client's token,
-//! like a file of a gated model. If no source delivers a file with its hash, the client gets the hub's refusal, or 502. It is
-//! not sent on to the hub's unverified copy. If the commit of a cached branch turns out missing, the file comes from the
-//! branch's new commit.
+//! A public file is read anonymously, for all nodes. If the hub refuses or limits that, it is read
+//! with the client's token, like a file of a gated model. If no source delivers a file with its
+//! hash, the client gets the hub's refusal, or 502. It is not sent on to the hub's unverified copy.
+//! If the commit of a cached branch turns out missing, the file comes from the branch's new commit.
 
 use std::time::Duration;
 
@@ -91,16 +91,18 @@ impl ModelCall<'_> {
         Box::pin(call.serve()).await
     }
 
-    /// Whether the request begins a download that the client would refuse without the hub's own headers.
+    /// Whether the request begins a download that the client would refuse without the hub's own
+    /// headers.
     fn needs_xet(&self, file: &HubFile) -> bool {
         file.size > MAX_PYTHON_DOWNLOAD
             && self.head.method == Method::HEAD
             && self.python_version() >= Some(FIRST_WITH_XET)
     }
 
-    /// Whether the request resumes a download of the hub's Python client, which starts anew when it gets a whole file
-    /// (older versions fail, since the size is wrong). The same library's file system takes any response for the range that
-    /// it asked for. Only a download begins with `HEAD`, so that is remembered.
+    /// Whether the request resumes a download of the hub's Python client, which starts anew when it
+    /// gets a whole file (older versions fail, since the size is wrong). The same library's file
+    /// system takes any response for the range that it asked for. Only a download begins with
+    /// `HEAD`, so that is remembered.
     async fn can_restart(&self, file: &Digest) -> bool {
         if let Some(key) = self.announcement(file)
             && self.head.method == Method::HEAD
@@ -153,8 +155,8 @@ impl ModelFileCall<'_> {
                     accounting.metrics.failed(RequestFailure::Blocked);
                     self.call.blocked().into()
                 }
-                // A container runtime would now try the registry. These clients have no other source,
-                // so they keep waiting for a slow one.
+                // A container runtime would now try the registry. These clients have no other
+                // source, so they keep waiting for a slow one.
                 Err(_) if (deadline..last_attempt).contains(&Instant::now()) => continue,
                 Err(error) => {
                     accounting.metrics.failed(RequestFailure::Source);
@@ -170,8 +172,8 @@ impl ModelFileCall<'_> {
         }
     }
 
-    /// The hub's own refusal of the commit's file, if it has one. The file's bytes are never passed on, since they would
-    /// not be verified.
+    /// The hub's own refusal of the commit's file, if it has one. The file's bytes are never passed
+    /// on, since they would not be verified.
     async fn explain_failure(&self) -> Result<Response<Body>, NotShared> {
         let (call, commit) = (self.call, &self.known.present_commit());
         let url = call.hub.at_hub(&commit.file(self.path));

@@ -1,4 +1,5 @@
-//! Models and datasets of the Hugging Face Hub, for programs whose `HF_ENDPOINT` is `http://127.0.0.1:7420/hf`.
+//! Models and datasets of the Hugging Face Hub, for programs whose `HF_ENDPOINT` is
+//! `http://127.0.0.1:7420/hf`.
 //!
 //! A revision on the hub is a repository of a registry here (see [`darner_proto::hub`]) whose
 //! manifest lists the revision's files. This front end translates:
@@ -11,9 +12,10 @@
 //!                  '--> a file: served as a blob of the repository
 //! ```
 //!
-//! So whatever cannot be shared gets the hub's own response, including refusals. A request for more than a manifest has
-//! goes to the hub first, and to the manifest only if the hub fails. No response mixes the two: clients combine the fields
-//! of the hub's lists with its headers. A manifest that may be outdated is [confirmed](doubts) at the hub first.
+//! So whatever cannot be shared gets the hub's own response, including refusals. A request for more
+//! than a manifest has goes to the hub first, and to the manifest only if the hub fails. No
+//! response mixes the two: clients combine the fields of the hub's lists with its headers. A
+//! manifest that may be outdated is [confirmed](doubts) at the hub first.
 //!
 //! A gated model needs room in the mirrors' stores, unless the seeds have a token.
 
@@ -67,9 +69,11 @@ pub const PATH: &str = "/hf";
 
 /// After this time without a response of the hub, a manifest answers in its place.
 const HUB_TIMEOUT: Duration = Duration::from_secs(4);
-/// The same for what takes a healthy hub longer: the last commit of each file, or the names of very many.
+/// The same for what takes a healthy hub longer: the last commit of each file, or the names of very
+/// many.
 const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a request for a list waits while a long one is read. The hub's clients set no timeout for lists.
+/// How long a request for a list waits while a long one is read. The hub's clients set no timeout
+/// for lists.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 /// How many repositories are remembered as written, or as described by the hub.
 const MAX_REPOSITORIES: u64 = 10_000;
@@ -90,11 +94,13 @@ pub struct ModelsFront {
     lists: ListCaches,
     doubts: RevisionDoubts,
     descriptions: HubDescriptions,
-    /// Repositories that clients have changed through this node, for as long as their branches may be cached.
+    /// Repositories that clients have changed through this node, for as long as their branches may
+    /// be cached.
     written: LazyCache<Revision, Duration>,
     /// Branches whose commits clients have learned from the hub itself, by repository.
     described: LazyCache<Revision, Revision>,
-    /// The files for which the hub's Python client has sent `HEAD`, with the hash of its `User-Agent`.
+    /// The files for which the hub's Python client has sent `HEAD`, with the hash of its
+    /// `User-Agent`.
     announced: LazyCache<(Digest, Digest), ()>,
 }
 
@@ -102,7 +108,8 @@ pub struct ModelsFront {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NotShared {
     Blocked,
-    /// The hub has just reported that the branch's commit is missing. The next attempt asks it for the new one.
+    /// The hub has just reported that the branch's commit is missing. The next attempt asks it for
+    /// the new one.
     Rewritten,
     /// The hub may have one.
     Unknown,

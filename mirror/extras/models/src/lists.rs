@@ -66,7 +66,8 @@ impl Default for ListCaches {
 }
 
 impl KnownRevision {
-    /// The commit under its repository's present name. The hub answers any other name with a redirect.
+    /// The commit under its repository's present name. The hub answers any other name with a
+    /// redirect.
     pub(crate) fn present_commit(&self) -> Revision {
         let name = self.listing.info.get("id").and_then(|id| id.as_str());
         let present = name.map(|name| Revision {

@@ -1,4 +1,5 @@
-//! Keeps the meaning of the hub's own responses at the mirror's address. Nothing else in them changes. Pure.
+//! Keeps the meaning of the hub's own responses at the mirror's address. Nothing else in them
+//! changes. Pure.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use darner_proto::hub::HubKind;
@@ -54,8 +55,8 @@ fn moved(link: &str, hub: &Url, here: &str) -> Option<String> {
     is_of_hub.then(|| format!("{here}api/{rest}>{parameters}"))
 }
 
-/// The hub answers a bare 401 for a missing repository. `huggingface_hub` knows what that means only at an `https://`
-/// address without a path, so it needs the code here.
+/// The hub answers a bare 401 for a missing repository. `huggingface_hub` knows what that means
+/// only at an `https://` address without a path, so it needs the code here.
 pub(crate) fn error_code(headers: &mut HeaderMap, status: StatusCode, path: &str) {
     let kind = path
         .strip_prefix("/api/")

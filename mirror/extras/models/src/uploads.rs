@@ -1,7 +1,8 @@
 //! Passes writes on to the hub.
 //!
-//! `huggingface_hub` parses the repository's URL in the response to a commit or a new repository. It fails if the URL has
-//! an unknown host, and older versions take the mirror's `/hf` for the repository's type. Only then is the URL rewritten.
+//! `huggingface_hub` parses the repository's URL in the response to a commit or a new repository.
+//! It fails if the URL has an unknown host, and older versions take the mirror's `/hf` for the
+//! repository's type. Only then is the URL rewritten.
 
 use axum::body::Body;
 use axum::http::{Method, Response, StatusCode, header};

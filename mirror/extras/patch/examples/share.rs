@@ -1,4 +1,5 @@
-//! Prints what a patch between two gzip files takes: `share BASE TARGET`. `e2e/benches/histories` calls it.
+//! Prints what a patch between two gzip files takes: `share BASE TARGET`. `e2e/benches/histories`
+//! calls it.
 
 #![expect(clippy::disallowed_methods, reason = "it measures real time")]
 

@@ -3,7 +3,8 @@
 use crate::bits::BitReader;
 
 const MAX_BITS: usize = 15;
-/// Longer codes are rare, and are searched for. A larger table would cost more to fill for each block.
+/// Longer codes are rare, and are searched for. A larger table would cost more to fill for each
+/// block.
 const TABLE_BITS: usize = 11;
 const LENGTH_CODE_ORDER: [usize; 19] = [
     16, 17, 18, 0, 8, 7, 9, 6, 10, 5, 11, 4, 12, 3, 13, 2, 14, 1, 15,

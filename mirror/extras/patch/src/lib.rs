@@ -1,11 +1,14 @@
-//! Patches from one gzip file to another that give the exact bytes, whichever compressor wrote them. Pure.
+//! Patches from one gzip file to another that give the exact bytes, whichever compressor wrote
+//! them. Pure.
 //!
-//! One changed byte changes all that follows it in a gzip file, but few of the literals and matches that the compressor found.
-//! So a patch is made between these [`tokens`], and the receiver codes them again with the original block headers. Nothing is
-//! inflated, so any block can be read without those before it.
+//! One changed byte changes all that follows it in a gzip file, but few of the literals and matches
+//! that the compressor found. So a patch is made between these [`tokens`], and the receiver codes
+//! them again with the original block headers. Nothing is inflated, so any block can be read
+//! without those before it.
 //!
-//! A patch is a sequence of [`segment`]s. Each rebuilds one range of the target from a few parts of the base, which bounds the
-//! memory at both ends, and lets a transfer go on at any segment. The base is one file, or several one after the other.
+//! A patch is a sequence of [`segment`]s. Each rebuilds one range of the target from a few parts of
+//! the base, which bounds the memory at both ends, and lets a transfer go on at any segment. The
+//! base is one file, or several one after the other.
 
 mod bits;
 mod blocks;
@@ -26,7 +29,8 @@ pub use similar::LayerIndex;
 /// The number of the format, with which each segment begins.
 pub const FORMAT: u8 = 1;
 
-/// A file that is read in parts. A read that fails ends the work, so a caller can cancel it that way.
+/// A file that is read in parts. A read that fails ends the work, so a caller can cancel it that
+/// way.
 pub trait Blob {
     fn size(&self) -> u64;
     /// Fills `buffer`.

@@ -6,9 +6,10 @@
 //!           number of leading bits (1), these bits (1), length of the tokens (4), number of regions (2), region*, zstd frame
 //! region  = first bit in the base (8), length of its tokens (4)
 //! ```
-//! Numbers are big-endian. The check is the start of the BLAKE3 hash of the rebuilt bytes. The frame has the tokens, and its
-//! prefix is the tokens of the regions. A block may begin within a byte: that byte belongs to the later segment, whose leading
-//! bits are the end of the earlier block. Regions come in the order of the base, and each lies within one of its files.
+//! Numbers are big-endian. The check is the start of the BLAKE3 hash of the rebuilt bytes. The
+//! frame has the tokens, and its prefix is the tokens of the regions. A block may begin within a
+//! byte: that byte belongs to the later segment, whose leading bits are the end of the earlier
+//! block. Regions come in the order of the base, and each lies within one of its files.
 
 use std::ops::Range;
 
@@ -164,7 +165,8 @@ impl<'a> TokenBody<'a> {
     }
 }
 
-/// The bytes of [`SegmentHeader::range`]. They are those that the sender had, which a digest must still confirm.
+/// The bytes of [`SegmentHeader::range`]. They are those that the sender had, which a digest must
+/// still confirm.
 pub fn rebuild(
     base: &[&dyn Blob],
     header: &SegmentHeader,

@@ -1,6 +1,7 @@
 //! Finds the parts of the base that resemble a part of the target, wherever they have moved. Pure.
 //!
-//! An *anchor* is a place where the hash of the last 32 bytes of tokens begins with zeros. So equal tokens have equal anchors.
+//! An *anchor* is a place where the hash of the last 32 bytes of tokens begins with zeros. So equal
+//! tokens have equal anchors.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -87,7 +88,8 @@ fn max_anchors(size: u64) -> usize {
     MAX_ANCHORS.min(1024 + (size / 128) as usize)
 }
 
-/// The regions that together have most of the anchors of `tokens`, in the order of the base. Of equally good ones the first is chosen.
+/// The regions that together have most of the anchors of `tokens`, in the order of the base. Of
+/// equally good ones the first is chosen.
 pub(crate) fn regions_like(base: &[&LayerIndex], tokens: &[u8]) -> Vec<BaseRegion> {
     if let [only] = base
         && only.regions.iter().map(|it| it.length).sum::<usize>() <= 2 * REGION

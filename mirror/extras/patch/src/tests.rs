@@ -8,7 +8,8 @@ use super::*;
 use crate::bits::BitWriter;
 use crate::blocks::BlockReader;
 
-/// Two texts that differ in one line, each compressed by Go 1.26, by pgzip 1.2.6 in blocks of 32 KiB, and by zlib 1.2.13.
+/// Two texts that differ in one line, each compressed by Go 1.26, by pgzip 1.2.6 in blocks of 32
+/// KiB, and by zlib 1.2.13.
 const SAMPLES: [[&[u8]; 2]; 3] = [
     [
         include_bytes!("samples/go-0.gz"),
@@ -97,7 +98,8 @@ fn apply_to_layers(base: &[&dyn Blob], mut patch: &[u8]) -> Result<Vec<u8>, Patc
     Ok(rebuilt)
 }
 
-/// Turns all blocks into tokens and back. A patch would hide a fault, by sending the bytes themselves.
+/// Turns all blocks into tokens and back. A patch would hide a fault, by sending the bytes
+/// themselves.
 fn through_tokens(file: &[u8]) -> Result<Vec<u8>, PatchError> {
     let (mut blocks, mut tokens) = (BlockReader::at_first_block(&file)?, Vec::new());
     let mut again = file[..blocks.position as usize / 8].to_vec();
@@ -237,7 +239,8 @@ fn mutated_tokens_write_a_bounded_number_of_bytes() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Members with names and comments, as eStargz and `cat` make them, with flushes as pgzip has them.
+    /// Members with names and comments, as eStargz and `cat` make them, with flushes as pgzip has
+    /// them.
     #[test]
     fn any_gzip_is_rebuilt_from_any_other(
         members in prop::collection::vec((any::<u8>(), 0..60_000_usize, 0..10_u32, 1..30_000_usize), 1..4),

@@ -16,7 +16,8 @@ use crate::huffman::{BlockHeader, Code};
 pub(crate) const MAX_BLOCK: usize = 4 << 20;
 const END_OF_BLOCK: usize = 256;
 const FIRST_LENGTH: usize = 257;
-/// The symbol of length 258, which the symbol before it could also express. No compressor does so, and tokens cannot.
+/// The symbol of length 258, which the symbol before it could also express. No compressor does so,
+/// and tokens cannot.
 const LONGEST: usize = 285;
 const TRAILER: usize = 8;
 
@@ -35,8 +36,8 @@ pub(crate) fn gzip_header(bytes: &[u8]) -> Option<usize> {
     Some(bytes.len() - rest.get(usize::from(flags & 2)..)?.len())
 }
 
-/// Appends the tokens of the block at `bits`. `None` if it is invalid or incomplete. `ends_file` says that no bytes follow those
-/// of the reader.
+/// Appends the tokens of the block at `bits`. `None` if it is invalid or incomplete. `ends_file`
+/// says that no bytes follow those of the reader.
 pub(crate) fn decode(bits: &mut BitReader<'_>, ends_file: bool, out: &mut Vec<u8>) -> Option<()> {
     let start = bits.clone();
     let header = BlockHeader::read(bits)?;
@@ -120,8 +121,8 @@ fn set_count(out: &mut Vec<u8>, at: usize, is_end: bool) {
     }
 }
 
-/// Lengths and distances are coded as floating-point numbers are: the symbol has the exponent and the `KEPT` highest bits, and
-/// the other bits follow it.
+/// Lengths and distances are coded as floating-point numbers are: the symbol has the exponent and
+/// the `KEPT` highest bits, and the other bits follow it.
 #[inline]
 fn expand<const KEPT: usize>(symbol: usize, word: u64, used: &mut usize) -> usize {
     let extra = (symbol >> KEPT).saturating_sub(1);

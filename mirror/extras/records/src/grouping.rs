@@ -1,8 +1,9 @@
 //! Joins requests into pulls. Pure; times are in microseconds.
 //!
-//! The protocols have no pull: a client asks for a tag, for manifests, and for those layers that it lacks, and never says
-//! that it is done. So a request joins the pull of the same client and repository that leads to its target. A pull ends when
-//! it has all layers, or has been quiet for a moment. For a minute, a request for something that it lacks continues it.
+//! The protocols have no pull: a client asks for a tag, for manifests, and for those layers that it
+//! lacks, and never says that it is done. So a request joins the pull of the same client and
+//! repository that leads to its target. A pull ends when it has all layers, or has been quiet for a
+//! moment. For a minute, a request for something that it lacks continues it.
 
 mod layer;
 mod pull;
@@ -50,7 +51,8 @@ pub(crate) struct RequestStart<'a> {
     pub(crate) unix_ms: u64,
 }
 
-/// Returned by [`PullGrouping::begin`], filled in while the request runs, and passed to [`PullGrouping::end`].
+/// Returned by [`PullGrouping::begin`], filled in while the request runs, and passed to
+/// [`PullGrouping::end`].
 #[derive(Debug, Clone)]
 pub(crate) struct RequestSummary {
     pub(crate) pull: PullId,
@@ -117,7 +119,8 @@ impl PullGrouping {
         self.pulls[found.unwrap_or(0)].begin_request(now, start.target)
     }
 
-    /// Notes what a request has found. That precedes its end, which the client's next request may overtake.
+    /// Notes what a request has found. That precedes its end, which the client's next request may
+    /// overtake.
     pub(crate) fn resolved(
         &mut self,
         pull: PullId,
@@ -192,8 +195,8 @@ impl PullGrouping {
         running.take(MAX_RECORDS).collect()
     }
 
-    /// Counts what the running pulls have sent since the last call. Also returns what each `open` request would add to its
-    /// pull if it ended now.
+    /// Counts what the running pulls have sent since the last call. Also returns what each `open`
+    /// request would add to its pull if it ended now.
     pub(crate) fn take_served(
         &mut self,
         now: u64,
@@ -211,7 +214,8 @@ impl PullGrouping {
 }
 
 impl EndedPull {
-    /// Clients look for signatures under tags such as `sha256-….sig`, which most images lack. Such a miss is no pull.
+    /// Clients look for signatures under tags such as `sha256-….sig`, which most images lack. Such
+    /// a miss is no pull.
     fn is_recorded(&self) -> bool {
         let PullRecord {
             tag, digest, index, ..

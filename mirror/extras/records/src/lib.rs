@@ -1,11 +1,13 @@
 //! Keeps one record for each pull of an image or model, and totals of the node's traffic.
 //!
-//! [`request`] measures one request, and [`meter`] one download. [`grouping`] (pure) joins requests into
-//! pulls. [`PullRecorder`] gives it the time, and passes ended pulls on to the log, the metrics and the manager.
+//! [`request`] measures one request, and [`meter`] one download. [`grouping`] (pure) joins requests
+//! into pulls. [`PullRecorder`] gives it the time, and passes ended pulls on to the log, the
+//! metrics and the manager.
 //!
-//! The log's target is `pull`. Bytes count as from the store only if the node held them before the pull began. Bytes to
-//! clients and bytes from registries count together, every second and before each report, so the saving is right while pulls
-//! run and after a crash. All of this is in memory, so a node that stops loses what it could not report.
+//! The log's target is `pull`. Bytes count as from the store only if the node held them before the
+//! pull began. Bytes to clients and bytes from registries count together, every second and before
+//! each report, so the saving is right while pulls run and after a crash. All of this is in memory,
+//! so a node that stops loses what it could not report.
 
 mod grouping;
 mod meter;
@@ -76,7 +78,8 @@ struct PullRecorderInner {
 struct RecordedPulls {
     grouping: PullGrouping,
     open: HashMap<u64, Arc<Mutex<OpenRequest>>>,
-    /// For each layer with open ranges that may overlap: what the counter of served bytes has of them already.
+    /// For each layer with open ranges that may overlap: what the counter of served bytes has of
+    /// them already.
     counted_ranges: HashMap<(PullId, Digest), u64>,
     last_request: u64,
     kept: RecordQueue,
@@ -195,7 +198,8 @@ impl PullRecorder {
         }
     }
 
-    /// Counts bytes of a layer that a site got from this relay, and so did not read from the registry.
+    /// Counts bytes of a layer that a site got from this relay, and so did not read from the
+    /// registry.
     pub fn served_to_site(&self, repository: &Repository, is_private: bool, bytes: u64) {
         self.0.metrics.served(bytes);
         let served = SourceBytes::of(ByteSource::Store, bytes);

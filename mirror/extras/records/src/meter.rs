@@ -1,6 +1,7 @@
 //! Measures a download or a pass-through: its bytes by source, and what it waits for.
 //!
-//! A meter outlasts its download, so that a layer that was prefetched for a pull does not count as one from the store.
+//! A meter outlasts its download, so that a layer that was prefetched for a pull does not count as
+//! one from the store.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +69,8 @@ struct DownloadMeterState {
     ended_at: Option<u64>,
 }
 
-/// Keeps a meter running. When the last one is dropped, the remaining bytes are added to the node's totals.
+/// Keeps a meter running. When the last one is dropped, the remaining bytes are added to the node's
+/// totals.
 #[derive(Debug)]
 struct MeteredDownload {
     meter: Arc<DownloadMeter>,
@@ -120,7 +122,8 @@ impl DownloadObserver for PullRecorder {
 }
 
 impl PullRecorder {
-    /// Counts downloads of `content` as preheated, also those that have begun within the last `head_start`.
+    /// Counts downloads of `content` as preheated, also those that have begun within the last
+    /// `head_start`.
     pub fn preheat(&self, content: HashSet<ContentKey>, head_start: Duration) -> PreheatedContent {
         let (content, since) = (
             Arc::new(content),
@@ -141,7 +144,8 @@ impl PullRecorder {
         content
     }
 
-    /// Adds what running downloads have fetched so far to the totals, since a killed node never ends them.
+    /// Adds what running downloads have fetched so far to the totals, since a killed node never
+    /// ends them.
     pub(crate) fn add_running_downloads(&self) {
         let meters = self.0.meters.lock();
         let all = meters.by_content.values();
@@ -228,7 +232,8 @@ impl Drop for MeteredDownload {
 }
 
 impl RecentMeters {
-    /// Returns the registry's bytes that the download has discarded, if the meter's last user has left.
+    /// Returns the registry's bytes that the download has discarded, if the meter's last user has
+    /// left.
     fn release(&mut self, meter: &Arc<DownloadMeter>) -> Option<u64> {
         let mut state = meter.state.lock();
         state.users -= 1;

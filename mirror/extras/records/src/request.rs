@@ -290,8 +290,9 @@ impl OpenRequest {
     }
 }
 
-/// To a process that is not running, the disk, other nodes and its client all seem slow. So the time for which it was
-/// `starved` is taken from those waits. A limit would have delayed the request in any case.
+/// To a process that is not running, the disk, other nodes and its client all seem slow. So the
+/// time for which it was `starved` is taken from those waits. A limit would have delayed the
+/// request in any case.
 fn with_starvation(waits: WaitTimes, starved: u64) -> WaitTimes {
     let others = WaitTimes { limit: 0, ..waits };
     let cpu = starved.saturating_sub(waits.limit).min(others.total());

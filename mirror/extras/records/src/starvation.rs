@@ -1,4 +1,5 @@
-//! Finds the times in which this process is starved of CPU time, by a CPU limit or by other processes.
+//! Finds the times in which this process is starved of CPU time, by a CPU limit or by other
+//! processes.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,5 @@
-//! Totals by hour and name. Pure. When there are too many, the oldest lose their names and then their hours, but never
-//! their amounts.
+//! Totals by hour and name. Pure. When there are too many, the oldest lose their names and then
+//! their hours, but never their amounts.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;

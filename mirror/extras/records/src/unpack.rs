@@ -1,7 +1,7 @@
 //! Adds fast unpacking to the record of its pull, and counts its layers.
 //!
-//! The process that unpacks reports how many layers it leaves to containerd. Where it cannot, containerd's own requests for
-//! layers are counted instead.
+//! The process that unpacks reports how many layers it leaves to containerd. Where it cannot,
+//! containerd's own requests for layers are counted instead.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use prometheus_client::metrics::family::Family;
 
 use crate::PullRecorder;
 
-/// Keeps the pull running until it is dropped. It is no request, so it takes no share of the waits of the layers' requests.
+/// Keeps the pull running until it is dropped. It is no request, so it takes no share of the waits
+/// of the layers' requests.
 #[derive(Debug)]
 pub struct RecordedUnpack {
     recorder: PullRecorder,

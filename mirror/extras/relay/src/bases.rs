@@ -1,10 +1,13 @@
-//! Finds the *base* of a patch: the layers of a repository's old images, wherever in the site they lie.
+//! Finds the *base* of a patch: the layers of a repository's old images, wherever in the site they
+//! lie.
 //!
-//! The node that reads a layer asks the others which images of the repository they [hold](held), [chooses](selection) among these, and
-//! asks the scheduler for the holders of the layers that it lacks. It [reads](rebuild) only the pieces that a patch refers to.
+//! The node that reads a layer asks the others which images of the repository they [hold](held),
+//! [chooses](selection) among these, and asks the scheduler for the holders of the layers that it
+//! lacks. It [reads](rebuild) only the pieces that a patch refers to.
 //!
-//! A request names the repository by a hash, and of a private image the answer has only the manifest's digest. The reader gets that
-//! manifest and the samples of its layers from the registry, with its own client's credentials. So it uses only what that client may read.
+//! A request names the repository by a hash, and of a private image the answer has only the
+//! manifest's digest. The reader gets that manifest and the samples of its layers from the
+//! registry, with its own client's credentials. So it uses only what that client may read.
 
 pub mod held;
 mod rebuild;
@@ -233,7 +236,8 @@ impl BaseSearch<'_> {
             .then(|| held::layers_of(digest, &bytes))
     }
 
-    /// `None` if no node holds the layer. A manifest can list any blob, so a private one counts only if it `is_linked` to the repository.
+    /// `None` if no node holds the layer. A manifest can list any blob, so a private one counts
+    /// only if it `is_linked` to the repository.
     async fn locate(&self, (digest, size): SizedLayer, is_linked: bool) -> Option<BaseLayer> {
         let site = &self.site.0;
         let private = self

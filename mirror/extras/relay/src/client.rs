@@ -1,7 +1,8 @@
 //! A site's client for its relay.
 //!
-//! When one download has given the relay up, the node *bypasses* it until it answers a ping, and announces that to its scheduler.
-//! Other nodes then give up at their first failure. So later pulls do not wait again.
+//! When one download has given the relay up, the node *bypasses* it until it answers a ping, and
+//! announces that to its scheduler. Other nodes then give up at their first failure. So later pulls
+//! do not wait again.
 
 mod connections;
 
@@ -46,7 +47,8 @@ struct RelayClientInner {
     wants_ping: Notify,
     /// The last failure, unless the relay has answered since.
     failure: Mutex<Option<String>>,
-    /// The last blob that the relay did not deliver, unless it has delivered one of that repository since.
+    /// The last blob that the relay did not deliver, unless it has delivered one of that repository
+    /// since.
     refusal: Mutex<Option<(Repository, Instant, String)>>,
     received: Counter,
     failures: Counter,

@@ -1,4 +1,5 @@
-//! Counts what a relay has sent and refused to each site, for the metrics and the manager. All of it is in memory.
+//! Counts what a relay has sent and refused to each site, for the metrics and the manager. All of
+//! it is in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,10 @@
-//! Both ends of the link between an edge site and its relay: a mirror near the registries, which sends layers whole or as patches.
+//! Both ends of the link between an edge site and its relay: a mirror near the registries, which
+//! sends layers whole or as patches.
 //!
-//! The relay is one more place from which a lease holder reads a blob, ahead of the registry. It gets only names of blobs, never a
-//! client's credentials. For a private blob the site proves the same key as to its peers. Names and access are checked at the registry
-//! as ever, and the digest confirms all that the relay sends.
+//! The relay is one more place from which a lease holder reads a blob, ahead of the registry. It
+//! gets only names of blobs, never a client's credentials. For a private blob the site proves the
+//! same key as to its peers. Names and access are checked at the registry as ever, and the digest
+//! confirms all that the relay sends.
 //!
 //! | module | its job |
 //! |---|---|

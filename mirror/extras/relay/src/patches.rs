@@ -1,7 +1,8 @@
 //! Makes a relay's patches, each once for all sites.
 //!
-//! The layers of a base are indexed first, and an index serves all patches against its layer. Then the patches take turns, one segment
-//! each, so that a large layer holds up no other. A patch that stops early is still of use: sites read the rest whole.
+//! The layers of a base are indexed first, and an index serves all patches against its layer. Then
+//! the patches take turns, one segment each, so that a large layer holds up no other. A patch that
+//! stops early is still of use: sites read the rest whole.
 
 mod file;
 
@@ -28,9 +29,11 @@ pub(crate) use file::PatchFile;
 
 /// Patches that are being made, or wait for their layers.
 const MAX_PENDING: usize = 64;
-/// Reads of a layer fail after a minute, and a second for each of these many of its bytes. Indexing needs a tenth of that.
+/// Reads of a layer fail after a minute, and a second for each of these many of its bytes. Indexing
+/// needs a tenth of that.
 const MIN_BYTES_PER_SECOND: u64 = 4 << 20;
-/// The memory for the indexes of the patches that are being made, by their upper bounds. Further patches wait.
+/// The memory for the indexes of the patches that are being made, by their upper bounds. Further
+/// patches wait.
 const INDEXES_IN_USE: usize = 256 << 20;
 const CACHED_INDEXES: u64 = 96 << 20;
 const INDEX_LIFETIME: Duration = Duration::from_secs(600);
@@ -67,7 +70,8 @@ struct PatchesInner {
     shutdown: ProcessShutdown,
 }
 
-/// A stored layer, for the codec. Its reads block, and fail after the deadline or once the process drains.
+/// A stored layer, for the codec. Its reads block, and fail after the deadline or once the process
+/// drains.
 struct StoredBlob {
     content: StoredContent,
     deadline: Instant,
@@ -142,7 +146,8 @@ impl Patches {
             None => {}
         }
         patch.end();
-        // A later attempt may succeed. One that has come some way stays: a site would otherwise start it again and again.
+        // A later attempt may succeed. One that has come some way stays: a site would otherwise
+        // start it again and again.
         if bytes == 0 {
             self.0.known.lock().retain(|it| !Arc::ptr_eq(&it.1, patch));
         }

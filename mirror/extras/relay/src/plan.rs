@@ -1,11 +1,12 @@
 //! Decides where one download of a site reads. Pure.
 //!
-//! A site pays for bytes, so it takes a patch however fast its link is. It goes on to the whole blob, or to the registry, only on
-//! evidence, and never back. A cut link is no evidence against the relay, since the registry does not answer then either.
+//! A site pays for bytes, so it takes a patch however fast its link is. It goes on to the whole
+//! blob, or to the registry, only on evidence, and never back. A cut link is no evidence against
+//! the relay, since the registry does not answer then either.
 //!
-//! After a damaged patch or a lost base, the rest of the blob comes whole from the relay. So it does if the relay is busy
-//! for 45 seconds, or up to three minutes for gigabytes. The registry is read at once after a refusal, and after 30 seconds
-//! of failures.
+//! After a damaged patch or a lost base, the rest of the blob comes whole from the relay. So it
+//! does if the relay is busy for 45 seconds, or up to three minutes for gigabytes. The registry is
+//! read at once after a refusal, and after 30 seconds of failures.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use darner_mirror_download::source::ReadRoute;
 use darner_mirror_limits::relay::{FAILING_FOR, MAX_PATCH_WAIT, MIN_PATCH_WAIT};
 use tokio::time::Instant;
 
-/// The relay may have to fetch and index all layers first. The wait for it grows by a second for each of these many bytes.
+/// The relay may have to fetch and index all layers first. The wait for it grows by a second for
+/// each of these many bytes.
 const PREPARED_PER_SECOND: u64 = 16 << 20;
 /// A segment begins anew after each cut, whereas a whole blob resumes at the exact byte.
 const MAX_CUTS_IN_SEGMENT: u32 = 3;
@@ -64,7 +66,8 @@ impl RelayPlan {
         }
     }
 
-    /// A request has failed, and the registry was tried right after it. Returns whether to give the relay up.
+    /// A request has failed, and the registry was tried right after it. Returns whether to give the
+    /// relay up.
     pub(crate) fn failed(
         &mut self,
         failed_at: Instant,
@@ -80,7 +83,8 @@ impl RelayPlan {
             .is_some_and(|since| failed_at >= since + FAILING_FOR)
     }
 
-    /// The node bypasses the relay. One that answers pings and still fails this blob is not tried a third time.
+    /// The node bypasses the relay. One that answers pings and still fails this blob is not tried a
+    /// third time.
     pub(crate) fn gave_up(&mut self) {
         if std::mem::replace(&mut self.has_given_up, true) {
             self.fall_back_to(ReadRoute::Registry);

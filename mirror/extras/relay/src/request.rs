@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const PATH: &str = "/relay/v1";
 pub(crate) const PING_PATH: &str = "/relay/v2";
-/// The response header of a patch: a JSON list of the positions in the request of the layers that make up its base.
+/// The response header of a patch: a JSON list of the positions in the request of the layers that
+/// make up its base.
 pub(crate) const BASES: &str = "darner-bases";
 pub(crate) const MAX_MESSAGE: usize = 32 << 10;
 /// The relay answers within this time, whatever its registry does.
@@ -30,8 +31,9 @@ pub struct RelayRequest {
 pub(crate) enum RelayRequestKind {
     /// These bytes of the blob. No bytes ask only whether the relay would send it.
     Blob { range: Range<u64> },
-    /// The segments that rebuild these bytes from the layers of the site's old images, the likeliest first. They come as they are made,
-    /// and may end early. If the first is not there, the answer is a [`PatchOffer`].
+    /// The segments that rebuild these bytes from the layers of the site's old images, the
+    /// likeliest first. They come as they are made, and may end early. If the first is not there,
+    /// the answer is a [`PatchOffer`].
     Segments {
         bases: Vec<Digest>,
         format: u8,

@@ -1,4 +1,5 @@
-//! What a relay gives its sites: blobs, and patches for the layers to which they have [access](admission).
+//! What a relay gives its sites: blobs, and patches for the layers to which they have
+//! [access](admission).
 
 mod admission;
 
@@ -69,7 +70,8 @@ impl RelayService {
         }
     }
 
-    /// `None` for a refusal. The site does not learn its reason, so that it tells nothing about a private blob.
+    /// `None` for a refusal. The site does not learn its reason, so that it tells nothing about a
+    /// private blob.
     pub(crate) async fn answer(
         &self,
         site: &HostId,
@@ -154,7 +156,8 @@ impl RelayService {
         RelayAnswer::Patch(used.collect(), self.body_of(call, target, patch, range))
     }
 
-    /// Never returns if the relay is too busy to begin the patch, so that the site asks again after its wait.
+    /// Never returns if the relay is too busy to begin the patch, so that the site asks again after
+    /// its wait.
     async fn patch(
         &self,
         call: &SiteCall<'_>,
@@ -222,7 +225,8 @@ async fn fetch_layers(
     Some((target, join_all(base).await.into_iter().flatten().collect()))
 }
 
-/// Follows the download as a client, since a site waits for it. `None` as soon as its first bytes show that it is no gzip.
+/// Follows the download as a client, since a site waits for it. `None` as soon as its first bytes
+/// show that it is no gzip.
 async fn fetch_gzip(service: &ContentService, blob: &Descriptor) -> Option<StoredContent> {
     let opened = service
         .open_spans(

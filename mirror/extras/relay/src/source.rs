@@ -1,7 +1,8 @@
 //! Reads a blob through the site's relay, as its [`RelayPlan`] decides.
 //!
-//! An opening returns with its first bytes. A body ends early when it fails, and the download then opens the rest. So one
-//! mechanism serves for a late segment, a wrong one, a cut link and a restart.
+//! An opening returns with its first bytes. A body ends early when it fails, and the download then
+//! opens the rest. So one mechanism serves for a late segment, a wrong one, a cut link and a
+//! restart.
 
 mod patch;
 
@@ -68,9 +69,11 @@ struct RelayedState {
     has_awaited_ping: bool,
     /// The repository of which the relay has sent bytes.
     received_from: Option<Repository>,
-    /// The end of the last segment and its offset, if it lay beyond that read. The next read begins with it.
+    /// The end of the last segment and its offset, if it lay beyond that read. The next read begins
+    /// with it.
     surplus: Option<(u64, Bytes)>,
-    /// Bytes that were rebuilt and did not cross the link, and that no written piece has accounted for.
+    /// Bytes that were rebuilt and did not cross the link, and that no written piece has accounted
+    /// for.
     saved: u64,
 }
 

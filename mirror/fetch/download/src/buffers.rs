@@ -1,7 +1,9 @@
-//! The node's memory for incoming pieces. It is bounded, so that a node receives no faster than it can hash and write.
+//! The node's memory for incoming pieces. It is bounded, so that a node receives no faster than it
+//! can hash and write.
 //!
-//! While downloads run, buffers are reused, because the page faults of fresh memory cost more than filling it. After the last
-//! download they are unmapped. They bypass the allocator, which returns freed memory only while the process is busy.
+//! While downloads run, buffers are reused, because the page faults of fresh memory cost more than
+//! filling it. After the last download they are unmapped. They bypass the allocator, which returns
+//! freed memory only while the process is busy.
 
 mod reservation;
 
@@ -26,7 +28,8 @@ const MAX_MEMORY: u64 = 80 << 20;
 const MAX_WITH_WINDOWS: u64 = 72 << 20;
 /// The part of that for large blobs on their way to the store.
 const MAX_OF_LARGE_BLOBS: u64 = 56 << 20;
-/// The part of that for long pieces. Otherwise one huge, slow file could block every other large download.
+/// The part of that for long pieces. Otherwise one huge, slow file could block every other large
+/// download.
 const MAX_OF_LONG_PIECES: u64 = 3 * MAX_PIECE_LENGTH;
 /// The accounting unit: every buffer's capacity is a multiple of it.
 const UNIT: u64 = MIN_PIECE_LENGTH;
@@ -35,7 +38,8 @@ const USUAL_PIECE_LENGTH: u64 = 1 << 20;
 /// What parallel ranges may fill at once.
 pub(crate) const MAX_OF_RANGES: u64 = MAX_PARALLEL_READS as u64 * USUAL_PIECE_LENGTH;
 
-// A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for those.
+// A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must
+// leave room for those.
 const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_OF_LONG_PIECES);
 const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_OF_RANGES <= MAX_OF_LARGE_BLOBS);
 
@@ -97,11 +101,13 @@ impl Buffers {
         BufferReuse(self.0.clone())
     }
 
-    /// An empty buffer for `length` bytes of a blob of `size` bytes; waits until memory is available. To avoid deadlock, the
-    /// caller must not hold another buffer that it has yet to fill.
+    /// An empty buffer for `length` bytes of a blob of `size` bytes; waits until memory is
+    /// available. To avoid deadlock, the caller must not hold another buffer that it has yet to
+    /// fill.
     pub async fn take(&self, length: usize, size: u64) -> Buffer {
         let count = u32::try_from(units_of(length)).unwrap_or(u32::MAX);
-        // The narrowest limit first, so that a buffer that waits for it holds nothing of the others.
+        // The narrowest limit first, so that a buffer that waits for it holds nothing of the
+        // others.
         let limits = [
             (length as u64 > USUAL_PIECE_LENGTH).then_some(&self.0.of_long_pieces),
             (size > SMALL_BLOB).then_some(&self.0.of_large_blobs),
@@ -296,8 +302,8 @@ mod tests {
         }
     }
 
-    /// Out-of-order pieces wait in memory for the whole-blob hash. Across all downloads, they must leave buffers for
-    /// the earlier pieces that they wait for.
+    /// Out-of-order pieces wait in memory for the whole-blob hash. Across all downloads, they must
+    /// leave buffers for the earlier pieces that they wait for.
     #[tokio::test]
     async fn pieces_that_wait_for_earlier_ones_leave_room_for_them() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! Deduplicates the hints that a download gets from children. Each availability stream gives one when it opens, sends a
-//! frame or closes; passed on unfiltered, they are up to a third of a download's events.
+//! Deduplicates the hints that a download gets from children. Each availability stream gives one
+//! when it opens, sends a frame or closes; passed on unfiltered, they are up to a third of a
+//! download's events.
 
 use std::time::Duration;
 

@@ -34,8 +34,8 @@ use crate::shared::{DownloadFailure, DownloadProgress};
 use crate::source::SourcedDownload;
 use crate::waits::Bottleneck;
 
-/// How often progress within a piece is reported. On a slow link a piece takes many seconds, and readers and children
-/// would otherwise consider the download stalled.
+/// How often progress within a piece is reported. On a slow link a piece takes many seconds, and
+/// readers and children would otherwise consider the download stalled.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -61,7 +61,8 @@ pub(crate) struct DownloadContext {
     pub(crate) signer: Arc<PieceSigner>,
     pub(crate) signers: RwLock<TrustedSigners>,
     pub(crate) trusted_runs: Mutex<HashMap<u32, Arc<PieceRun>>>,
-    /// Each write queue shares this lock from the write of a piece until the driver has been sent its arrival.
+    /// Each write queue shares this lock from the write of a piece until the driver has been sent
+    /// its arrival.
     pub(crate) unannounced_writes: tokio::sync::RwLock<()>,
     pub(crate) metrics: DownloadMetrics,
     pub(crate) meter: Box<dyn ObservedDownload>,
@@ -122,7 +123,8 @@ impl DownloadContext {
         });
     }
 
-    /// An empty buffer for a piece. The pool runs out when hashing and writing fall behind, and a window when its client does.
+    /// An empty buffer for a piece. The pool runs out when hashing and writing fall behind, and a
+    /// window when its client does.
     pub(crate) async fn buffer(&self, index: u32, length: usize) -> Buffer {
         match &self.place {
             PiecePlace::File(_) => {
@@ -151,7 +153,8 @@ impl DownloadContext {
         self.download_limits(bytes).await;
     }
 
-    /// Waits until the limits on all that the node downloads, and on this download, allow `bytes` more.
+    /// Waits until the limits on all that the node downloads, and on this download, allow `bytes`
+    /// more.
     pub(crate) async fn download_limits(&self, bytes: u64) {
         let of_node = self.bandwidth.download.take(bytes);
         self.shared

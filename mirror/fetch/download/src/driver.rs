@@ -1,5 +1,5 @@
-//! The asynchronous half of a download: waits for events, passes them to [`DownloadState`], and carries out the
-//! resulting actions.
+//! The asynchronous half of a download: waits for events, passes them to [`DownloadState`], and
+//! carries out the resulting actions.
 
 mod in_window;
 
@@ -34,7 +34,8 @@ pub(crate) use in_window::{WindowDriver, run_in_window};
 
 /// The resolution of a download's timers.
 const TICK: Duration = Duration::from_millis(100);
-/// A new download starts no background work for this long: its client, or a child, is about to say what it needs first.
+/// A new download starts no background work for this long: its client, or a child, is about to say
+/// what it needs first.
 const BACKGROUND_DELAY: Duration = Duration::from_millis(20);
 /// Capacity of the driver's event queue. Transfers block when it is full.
 pub(crate) const EVENTS: usize = 512;
@@ -95,11 +96,13 @@ struct DownloadDriver {
     running_downloads: u32,
     /// The leeway last reported to the download.
     leeway: Leeway,
-    /// The best that was found so far: a client that reads in parts has no request open between them.
+    /// The best that was found so far: a client that reads in parts has no request open between
+    /// them.
     later_requests: LaterRequests,
 }
 
-/// Runs a download into the store to its end, and returns its sources. The view's phase holds the outcome.
+/// Runs a download into the store to its end, and returns its sources. The view's phase holds the
+/// outcome.
 pub(crate) async fn run(
     context: Arc<DownloadContext>,
     shared: Arc<SharedDownload>,
@@ -147,7 +150,8 @@ pub(crate) async fn run(
     origins
 }
 
-/// Makes the next read go to the registries themselves instead of their configured mirrors, or the relay.
+/// Makes the next read go to the registries themselves instead of their configured mirrors, or the
+/// relay.
 pub(crate) fn back_off_from_mirrors(context: &DownloadContext) {
     if let Some(sourced) = &context.sourced {
         sourced.mismatched();
@@ -346,7 +350,8 @@ impl DownloadDriver {
         }
     }
 
-    /// Tells the node whether clients wait for this download, and the download what the node allows it.
+    /// Tells the node whether clients wait for this download, and the download what the node allows
+    /// it.
     fn update_priority(&mut self, now: Duration) -> Vec<DownloadAction> {
         let (context, need) = (&self.context, self.state.need());
         context.priority.set(need);
@@ -441,8 +446,9 @@ impl DownloadDriver {
             .apply(now, DownloadEvent::RunningDownloads { downloads })
     }
 
-    /// Trusts the signers that the scheduler names. Without a scheduler, the earlier signers and the owners are
-    /// trusted. So are the parents, as in a cluster without seeds, if the seeds decline every source.
+    /// Trusts the signers that the scheduler names. Without a scheduler, the earlier signers and
+    /// the owners are trusted. So are the parents, as in a cluster without seeds, if the seeds
+    /// decline every source.
     fn update_signers(&self, event: &mut TaskEvent) {
         let key_of = |host: &Host| Some((host.id.clone(), host.signing_key?));
         let is_declined = |origin: &ContentOrigin| {

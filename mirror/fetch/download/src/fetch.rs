@@ -27,7 +27,8 @@ use crate::parent::{MinThroughputGuard, ParentClient, PieceFetchError, failure_o
 use crate::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::{DownloadFailure, source_of};
 
-/// Signatures verified per event, about 1 ms of work, so that the first requests need not wait for all of them.
+/// Signatures verified per event, about 1 ms of work, so that the first requests need not wait for
+/// all of them.
 const VERIFY_BATCH: usize = 16;
 
 /// Follows the availability stream of `parent` until it completes or fails.
@@ -65,7 +66,8 @@ async fn follow(
     priority: Priority,
     hashes: WantedHashes,
 ) -> Result<(), PeerError> {
-    // A scheduler gives up a parent whose stream fails, and in an outage no other source would take its place.
+    // A scheduler gives up a parent whose stream fails, and in an outage no other source would take
+    // its place.
     let mut repositories = origins.iter().filter_map(ContentOrigin::repository);
     let is_outage = repositories.any(|it| {
         let upstream = context.upstreams.get(&it.registry);
@@ -77,7 +79,8 @@ async fn follow(
         ..client(context, parent)
     };
     let frames = client.availability(origins, priority, hashes).await?;
-    // The first frame may take a second, and the parent can already be told which pieces to fetch first.
+    // The first frame may take a second, and the parent can already be told which pieces to fetch
+    // first.
     let answered = DownloadEvent::Offered {
         parent: parent.id.clone(),
         available: Vec::new(),
@@ -106,7 +109,8 @@ async fn follow(
                 })
                 .await;
         }
-        // The reader of a window that has left this node behind is no reason for this node's children to wait.
+        // The reader of a window that has left this node behind is no reason for this node's
+        // children to wait.
         if !was_window
             || position.is_none_or(|it| it.first_kept <= context.place.position().first_missing)
         {
@@ -155,7 +159,8 @@ fn learn_states(context: &DownloadContext, states: Vec<StateRun>) {
     }
 }
 
-/// Returns the run and whether it is trusted. Skips the signature check if a trusted run had the same hashes.
+/// Returns the run and whether it is trusted. Skips the signature check if a trusted run had the
+/// same hashes.
 fn check_trust(context: &DownloadContext, run: PieceRun) -> (Arc<PieceRun>, bool) {
     if let Some(known) = context.known(&run) {
         return (known, true);
@@ -250,7 +255,8 @@ async fn receive_pieces(
         let run = expected_runs
             .get(&index)
             .ok_or(PieceWriteError::WrongBytes)?;
-        // This node may sign such hashes again when the digest has matched, so it must have computed them.
+        // This node may sign such hashes again when the digest has matched, so it must have
+        // computed them.
         let needs_hash =
             context.place.has_untrusted_hashes() || run.signer == *context.signer.host();
         let checked = context.place.states().check(index, piece, run, needs_hash);

@@ -1,9 +1,10 @@
 //! A client's reader behind a download: bytes in order, as soon as they may be sent.
 //!
-//! Invariants: a byte is sent only after its piece was verified, unless this node reads it from upstream itself and the
-//! client waits for its first byte. A response that could complete the content gets its last 64 KiB only after the whole
-//! digest matched (see [`HELD_BACK`]). A trusting client gets nothing between the last piece and that check, so that
-//! its ranges never add up to a whole unverified content. A stream that ends early yields an error, which cuts the client's
+//! Invariants: a byte is sent only after its piece was verified, unless this node reads it from
+//! upstream itself and the client waits for its first byte. A response that could complete the
+//! content gets its last 64 KiB only after the whole digest matched (see [`HELD_BACK`]). A trusting
+//! client gets nothing between the last piece and that check, so that its ranges never add up to a
+//! whole unverified content. A stream that ends early yields an error, which cuts the client's
 //! connection. Dropping a follower does not cancel the download.
 
 use std::io;
@@ -19,10 +20,11 @@ use tokio::time::{Instant, sleep_until};
 use crate::shared::{DownloadFailure, DownloadProgress, SharedDownload, SharedDownloadPhase};
 use crate::{ClientKind, DownloadError};
 
-/// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
-/// wrong blob. Readers of archives and lazily pulled layers need not wait: a range that starts within these bytes is
-/// exempt, and so are all ranges of a verifying client while other pieces are missing. Any other range of a trusting
-/// client may resume a download. Files have no digest to wait for.
+/// Bytes withheld until the whole digest has matched, so that a client may see a broken connection
+/// but never a complete wrong blob. Readers of archives and lazily pulled layers need not wait: a
+/// range that starts within these bytes is exempt, and so are all ranges of a verifying client
+/// while other pieces are missing. Any other range of a trusting client may resume a download.
+/// Files have no digest to wait for.
 pub const HELD_BACK: u64 = 64 << 10;
 
 /// A reader of content that is still being downloaded.
@@ -133,7 +135,8 @@ impl DownloadFollower {
         Self { client, ..self }
     }
 
-    /// Names the ranges that the client will read, none of them empty. Without this call it counts as reading everything.
+    /// Names the ranges that the client will read, none of them empty. Without this call it counts
+    /// as reading everything.
     pub async fn will_read(&mut self, ranges: &[Range<u64>]) {
         let geometry = self.shared.geometry;
         let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
@@ -173,8 +176,8 @@ impl DownloadFollower {
         }
     }
 
-    /// Waits until the first byte of `range` is available, and returns its source. From `headers_at` on, a slow source that
-    /// is alive is enough. The caller sets the timeout.
+    /// Waits until the first byte of `range` is available, and returns its source. From
+    /// `headers_at` on, a slow source that is alive is enough. The caller sets the timeout.
     pub async fn first_source(
         &mut self,
         range: Range<u64>,
@@ -190,7 +193,8 @@ impl DownloadFollower {
             self.changes.mark_unchanged();
             match self.next(range.clone()) {
                 NextReadable::Written(_, from) => return Ok(from),
-                // A small blob can be stored before its client's task wakes up, which is no cache hit.
+                // A small blob can be stored before its client's task wakes up, which is no cache
+                // hit.
                 NextReadable::Stored(_) => return Ok(self.shared.view().from[piece as usize]),
                 NextReadable::NotYet { moving: true, .. } if !timer_pending => {
                     return Ok(ServedFrom::Upstream);

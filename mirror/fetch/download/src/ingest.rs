@@ -1,10 +1,13 @@
-//! Reads a layer from the file that containerd is writing, so that a window can offer the pieces that have left its memory.
+//! Reads a layer from the file that containerd is writing, so that a window can offer the pieces
+//! that have left its memory.
 //!
-//! containerd opens `ingest/NAME/data` before it requests a layer, and `ingest/NAME/ref` ends with the layer's digest. It then
-//! moves the file to `blobs`. Fast unpacking writes the same file. Nothing in it is trusted: the caller checks each piece.
+//! containerd opens `ingest/NAME/data` before it requests a layer, and `ingest/NAME/ref` ends with
+//! the layer's digest. It then moves the file to `blobs`. Fast unpacking writes the same file.
+//! Nothing in it is trusted: the caller checks each piece.
 //!
-//! With `discard_unpacked_layers`, containerd removes the file while other nodes may still read it. So the file stays open
-//! as long as its window, unless the disk comes near the kubelet's threshold. Finding, reading and closing it block.
+//! With `discard_unpacked_layers`, containerd removes the file while other nodes may still read it.
+//! So the file stays open as long as its window, unless the disk comes near the kubelet's
+//! threshold. Finding, reading and closing it block.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};

@@ -56,7 +56,8 @@ pub(crate) enum CountedAs {
 }
 
 impl UpstreamIntake {
-    /// Whether the node's threads have lately waited for a CPU for most of the time, and for longer than they ran.
+    /// Whether the node's threads have lately waited for a CPU for most of the time, and for longer
+    /// than they ran.
     pub(crate) fn lacks_cpu(&self) -> bool {
         let mut cpu = self.cpu.lock();
         let interval = cpu.taken_at.map_or(CPU_SAMPLE.end, |at| at.elapsed());

@@ -1,7 +1,8 @@
 //! Checks stored content on its way to a client, so that damage on the disk does not reach it.
 //!
-//! A piece is hashed and compared with the stored piece map, and then sent by the kernel like any other. Which pieces
-//! are checked depends on the [`ClientKind`]: all, or those that [`unchecked`] names.
+//! A piece is hashed and compared with the stored piece map, and then sent by the kernel like any
+//! other. Which pieces are checked depends on the [`ClientKind`]: all, or those that [`unchecked`]
+//! names.
 //!
 //! Manifests, models and files are checked each time they are sent.
 

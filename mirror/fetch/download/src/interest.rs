@@ -1,12 +1,13 @@
 //! Decides when a download ends because it is no longer wanted. Pure.
 //!
-//! A download usually goes on when its client leaves, since the next pull will need the content. Two kinds end early, and keep
-//! their pieces on disk:
+//! A download usually goes on when its client leaves, since the next pull will need the content.
+//! Two kinds end early, and keep their pieces on disk:
 //!
-//! - One whose pre-pull was cancelled. The nodes of a job download from each other, so a child node does not keep it running.
-//!   A seed waits a moment for its child nodes to stop, since one that is still downloading would start the seed's download again.
-//! - One that a seed runs only for children on which no client has waited, once those have left. A child may get its
-//!   cancellation much later than the seed.
+//! - One whose pre-pull was cancelled. The nodes of a job download from each other, so a child node
+//!   does not keep it running. A seed waits a moment for its child nodes to stop, since one that is
+//!   still downloading would start the seed's download again.
+//! - One that a seed runs only for children on which no client has waited, once those have left. A
+//!   child may get its cancellation much later than the seed.
 
 use std::time::Duration;
 
@@ -42,7 +43,8 @@ impl DownloadInterest {
         self.purpose = DownloadPurpose::Children;
     }
 
-    /// Called at each tick. `is_awaited` says that a client waits, here or at a child. Only a seed passes `has_children`.
+    /// Called at each tick. `is_awaited` says that a client waits, here or at a child. Only a seed
+    /// passes `has_children`.
     pub(crate) fn has_ended(
         &mut self,
         now: Duration,
@@ -69,7 +71,8 @@ impl DownloadInterest {
 mod tests {
     use super::*;
 
-    /// The first of these seconds at which the download ends. Each has its followers, and whether it is awaited and has children.
+    /// The first of these seconds at which the download ends. Each has its followers, and whether
+    /// it is awaited and has children.
     fn end(purpose: DownloadPurpose, seconds: &[(usize, bool, bool)]) -> Option<u64> {
         let mut interest = DownloadInterest {
             purpose,

@@ -1,8 +1,9 @@
 //! Downloads each blob to this node once, however many clients request it.
 //!
-//! [`Downloads::find_or_start`] finds the content in the store, joins a running download, or starts one. [`darner_mirror_piece_planner::download`] makes the
-//! decisions, `driver` carries them out, and [`shared`] exposes the progress; clients read through [`follower`]. This
-//! is the only module that connects the swarm, the upstream registries and the store.
+//! [`Downloads::find_or_start`] finds the content in the store, joins a running download, or starts
+//! one. [`darner_mirror_piece_planner::download`] makes the decisions, `driver` carries them out,
+//! and [`shared`] exposes the progress; clients read through [`follower`]. This is the only module
+//! that connects the swarm, the upstream registries and the store.
 //!
 //! A [`pass_through`] is the same download with another [`place`] for its pieces.
 
@@ -237,8 +238,9 @@ impl Downloads {
             .begin_download(digest, parts.kind.is_private(), origin)
     }
 
-    /// Finds the content in the store or downloads it. Concurrent calls for one digest share one download. Without
-    /// `origins`, only other nodes are asked. `limit` throttles the download unless a client wants the same content.
+    /// Finds the content in the store or downloads it. Concurrent calls for one digest share one
+    /// download. Without `origins`, only other nodes are asked. `limit` throttles the download
+    /// unless a client wants the same content.
     pub async fn find_or_start(
         &self,
         digest: &Digest,
@@ -323,8 +325,8 @@ impl Downloads {
         Some(cell.get()?.task)
     }
 
-    /// The download that children can read from. A window is found only by its `task`, since it holds no permit that would
-    /// keep another registry from claiming a private digest.
+    /// The download that children can read from. A window is found only by its `task`, since it
+    /// holds no permit that would keep another registry from claiming a private digest.
     pub fn offered(&self, digest: &Digest, task: &TaskId) -> Option<PiecePlace> {
         self.running(digest)
             .map(PiecePlace::File)
@@ -339,8 +341,8 @@ impl Downloads {
         &self.parts().buffers
     }
 
-    /// Connects the current request's span with the download of `digest`: as its parent if a lease has started the
-    /// download, else by a link.
+    /// Connects the current request's span with the download of `digest`: as its parent if a lease
+    /// has started the download, else by a link.
     pub fn join_trace(&self, digest: &Digest) {
         if !traces::is_on() || orphans::adopt(digest) {
             return;
@@ -500,8 +502,8 @@ impl Downloads {
         live
     }
 
-    /// Removes `cell` after a failed start. It stays while another caller waits on it: that caller retries, and later
-    /// ones must find its download.
+    /// Removes `cell` after a failed start. It stays while another caller waits on it: that caller
+    /// retries, and later ones must find its download.
     fn forget(&self, digest: &Digest, cell: &Arc<OnceCell<RunningDownload>>) {
         /// The references held by the map and by the caller.
         const OWN_REFERENCES: usize = 2;
@@ -644,7 +646,8 @@ impl Downloads {
             place,
             events,
             stops,
-            // The upstream reader applies the limits itself, so that the download knows when it is throttled.
+            // The upstream reader applies the limits itself, so that the download knows when it is
+            // throttled.
             upstreams: parts.upstreams.clone().limited(unlimited).for_download(),
             sourced: source.map(|it| it.begin()),
             store: parts.store.clone(),
@@ -677,7 +680,8 @@ impl Downloads {
     }
 }
 
-/// The sources for a retry after a digest mismatch, with those already read last; `None` if there was no mismatch.
+/// The sources for a retry after a digest mismatch, with those already read last; `None` if there
+/// was no mismatch.
 fn retry_origins(
     shared: &DownloadProgress,
     origins: Vec<ContentOrigin>,

@@ -1,7 +1,8 @@
-//! Which download is this node's member in each swarm. Schedulers and peers know only one for each task.
+//! Which download is this node's member in each swarm. Schedulers and peers know only one for each
+//! task.
 //!
-//! A download into the store replaces a window, whose client then reads from the store. A window replaces only one whose
-//! client has gone.
+//! A download into the store replaces a window, whose client then reads from the store. A window
+//! replaces only one whose client has gone.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

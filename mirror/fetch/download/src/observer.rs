@@ -30,7 +30,8 @@ pub trait ObservedDownload: Debug + Send + Sync {
     /// Counts the bytes of a piece that another node has sent.
     fn peer_sent(&self, peer: &HostId, bytes: u64);
 
-    /// Counts all bytes that a registry sends, also those that it repeats after a broken connection.
+    /// Counts all bytes that a registry sends, also those that it repeats after a broken
+    /// connection.
     fn registry_sent(&self, bytes: u64);
 
     /// The download has all pieces.

@@ -18,8 +18,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::write_queue::PieceWriteError;
 
-/// A parent that sends less than this within [`timeouts::PIECE_PROGRESS`] is slow: one at 1 KiB/s must not hold a pull up. A parent that
-/// is limited to 128 KiB/s still passes with eight uploads at once.
+/// A parent that sends less than this within [`timeouts::PIECE_PROGRESS`] is slow: one at 1 KiB/s
+/// must not hold a pull up. A parent that is limited to 128 KiB/s still passes with eight uploads
+/// at once.
 const MIN_BYTES: usize = 32 << 10;
 
 pub(crate) type AvailabilityStream = BoxStream<'static, Result<Availability, PeerError>>;
@@ -34,7 +35,8 @@ pub(crate) struct ParentClient<'a> {
 }
 
 impl ParentClient<'_> {
-    /// Which pieces the parent has, with their signed hashes. A seed that lacks the content reads it from `origins`.
+    /// Which pieces the parent has, with their signed hashes. A seed that lacks the content reads
+    /// it from `origins`.
     pub(crate) async fn availability(
         self,
         origins: &[ContentOrigin],
@@ -139,7 +141,8 @@ impl MinThroughputGuard {
         }
     }
 
-    /// Reads at least one byte, and then waits for this node's own `limits` on that many bytes. Returns their number.
+    /// Reads at least one byte, and then waits for this node's own `limits` on that many bytes.
+    /// Returns their number.
     pub(crate) async fn read<Limits: Future<Output = ()>>(
         &mut self,
         body: &mut PieceBody,

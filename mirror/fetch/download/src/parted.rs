@@ -1,11 +1,12 @@
 //! Tracks the layers that clients fetch in parts, so that a stopping mirror finishes them.
 //!
-//! With `concurrent_layer_fetch_buffer`, containerd requests `bytes=0-`, `bytes=N-`, `bytes=2N-` and so on, and reads `N`
-//! bytes of each response. Only the first request falls back to another host. So the port must stay open, and the
-//! download must go on, also between two parts.
+//! With `concurrent_layer_fetch_buffer`, containerd requests `bytes=0-`, `bytes=N-`, `bytes=2N-`
+//! and so on, and reads `N` bytes of each response. Only the first request falls back to another
+//! host. So the port must stay open, and the download must go on, also between two parts.
 //!
-//! A layer that would outlast the grace period is *handed over* to the registry. containerd resumes at another host only if the
-//! body of its earliest unread part breaks off. Any other failure of a part fails the pull.
+//! A layer that would outlast the grace period is *handed over* to the registry. containerd resumes
+//! at another host only if the body of its earliest unread part breaks off. Any other failure of a
+//! part fails the pull.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use tokio::time::{Instant, sleep};
 
 /// How long the mirror waits for a part that may not exist.
 const POSSIBLE_PART_WITHIN: Duration = Duration::from_secs(3);
-/// The same for a part that the client is known to lack. Its request queues behind those for other layers.
+/// The same for a part that the client is known to lack. Its request queues behind those for other
+/// layers.
 const MISSING_PART_WITHIN: Duration = Duration::from_secs(20);
 /// Beyond this number, only layers with an open request are tracked. The listeners limit those.
 const MAX_LAYERS: usize = 4096;
@@ -113,8 +115,8 @@ impl PartedFetches {
 }
 
 impl PartRequest {
-    /// Returns when the client has read all earlier parts, so that this response can be cut. Further requests for the layer
-    /// count as resumptions.
+    /// Returns when the client has read all earlier parts, so that this response can be cut.
+    /// Further requests for the layer count as resumptions.
     pub async fn hand_over(&self) {
         let is_earliest = |layer: &PartedLayer| {
             layer

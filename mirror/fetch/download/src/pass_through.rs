@@ -1,11 +1,11 @@
-//! Passes content through to one client without storing it: finds the nodes that have it, and reads each range from a download into a
-//! [window](crate::window).
+//! Passes content through to one client without storing it: finds the nodes that have it, and reads
+//! each range from a download into a [window](crate::window).
 //!
-//! Each piece from another node is checked against a trusted hash or trusted states before any of its bytes is sent. The caller checks whole content
-//! against its digest.
+//! Each piece from another node is checked against a trusted hash or trusted states before any of
+//! its bytes is sent. The caller checks whole content against its digest.
 //!
-//! No seed can sign an imported blob that only mirrors hold. So a node without room trusts the holders' hashes for it,
-//! but only if the client reads the whole blob.
+//! No seed can sign an imported blob that only mirrors hold. So a node without room trusts the
+//! holders' hashes for it, but only if the client reads the whole blob.
 
 use std::collections::VecDeque;
 use std::io;
@@ -52,7 +52,8 @@ use crate::{DownloadError, DownloadFailure, DownloadScope, Downloads};
 /// Why content is not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PassThroughReason {
-    /// The runtime will keep it. Where a window would not do, the pass-through ends with [`SourceFailure::NeedsStore`].
+    /// The runtime will keep it. Where a window would not do, the pass-through ends with
+    /// [`SourceFailure::NeedsStore`].
     NoCopy,
     NoRoom,
     /// The node has had other bytes for the digest, so it offers none of these.
@@ -290,7 +291,8 @@ impl PassThrough {
         }
     }
 
-    /// The next bytes and their source; `None` after the last range. Not safe to cancel and call again.
+    /// The next bytes and their source; `None` after the last range. Not safe to cancel and call
+    /// again.
     pub async fn next(&mut self) -> Result<Option<(Bytes, ServedFrom)>, DownloadFailure> {
         if let Some(reader) = self
             .reader
@@ -373,7 +375,8 @@ impl PassThrough {
         }
     }
 
-    /// Whether a window for the client's only range can join the swarm. A long rest is that of a resumed pull.
+    /// Whether a window for the client's only range can join the swarm. A long rest is that of a
+    /// resumed pull.
     fn can_join(&self, range: &Range<u64>) -> bool {
         let PassThroughRequest {
             reason,

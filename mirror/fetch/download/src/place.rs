@@ -106,7 +106,8 @@ impl PiecePlace {
         matches!(self, Self::Window(window) if window.needs_ranges)
     }
 
-    /// Gives clients a part of a piece that is still arriving from upstream, after `earlier` bytes of it.
+    /// Gives clients a part of a piece that is still arriving from upstream, after `earlier` bytes
+    /// of it.
     pub(crate) async fn expose(
         &self,
         index: u32,
@@ -124,7 +125,8 @@ impl PiecePlace {
         Ok(())
     }
 
-    /// Withholds all bytes from clients until the whole digest has matched. Returns `false` if it cannot.
+    /// Withholds all bytes from clients until the whole digest has matched. Returns `false` if it
+    /// cannot.
     pub(crate) async fn mark_untrusted(&self) -> bool {
         let Self::File(file) = self else {
             return false;

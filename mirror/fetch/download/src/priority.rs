@@ -1,10 +1,12 @@
-//! Decides how much background work may do while clients wait for other downloads of this node: preheats, prefetches,
-//! repairs, a seed's copies, and the rest of a blob that a client reads in ranges.
+//! Decides how much background work may do while clients wait for other downloads of this node:
+//! preheats, prefetches, repairs, a seed's copies, and the rest of a blob that a client reads in
+//! ranges.
 //!
-//! All downloads share the node's link. So background work stops while a client waits, except for a tenth of the time,
-//! which keeps it from starving on a busy node.
+//! All downloads share the node's link. So background work stops while a client waits, except for a
+//! tenth of the time, which keeps it from starving on a busy node.
 //!
-//! An urgent range stops it until two seconds later. Other responses stop only the work on content above 4 MiB.
+//! An urgent range stops it until two seconds later. Other responses stop only the work on content
+//! above 4 MiB.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +18,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
-/// A download renews its need at every tick. This bridges the ticks, and the gap between two layers of a pull.
+/// A download renews its need at every tick. This bridges the ticks, and the gap between two layers
+/// of a pull.
 const AWAITED_FOR: Duration = Duration::from_millis(250);
-/// A container that starts lazily reads, computes and reads again. Transfers that began in a gap would delay the next
-/// read, and what its snapshotter reads past the mirror.
+/// A container that starts lazily reads, computes and reads again. Transfers that began in a gap
+/// would delay the next read, and what its snapshotter reads past the mirror.
 const QUIET_AFTER_URGENT: Duration = Duration::from_secs(2);
 /// While clients wait without a break, background work has the last [`TURN`] of each such period.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -49,7 +52,8 @@ impl ClientActivity {
         u32::try_from(self.running.len()).unwrap_or(u32::MAX)
     }
 
-    /// Records the need for one download of `size` bytes, and returns the leeway for its background work.
+    /// Records the need for one download of `size` bytes, and returns the leeway for its background
+    /// work.
     pub(crate) fn update(&self, now: Instant, need: Priority, size: u64) -> Leeway {
         let mut period = self.busy.lock();
         period.take_if(|busy| now >= busy.awaited_until.max(busy.quiet_until));
@@ -68,7 +72,8 @@ impl ClientActivity {
         }
         let phase = now.duration_since(busy.since).as_millis() % PERIOD.as_millis();
         let has_turn = phase >= (PERIOD - TURN).as_millis();
-        // Small content costs round trips and hardly any bandwidth. Prefetch exists to overlap those with a pull.
+        // Small content costs round trips and hardly any bandwidth. Prefetch exists to overlap
+        // those with a pull.
         let is_cheap = size <= SMALL_CONTENT && now >= busy.quiet_until;
         if has_turn || is_cheap {
             Leeway::OneTransfer

@@ -1,7 +1,7 @@
 //! Follows which registries have sent the bytes of a download or a response.
 //!
-//! A reader knows its registry, and a parent states the senders of its pieces in each response. So the proof that a blob is
-//! public travels with the blob, and costs no request.
+//! A reader knows its registry, and a parent states the senders of its pieces in each response. So
+//! the proof that a blob is public travels with the blob, and costs no request.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The reader's side: reads a range of the content from an upstream registry, cuts it into pieces, and hashes,
-//! signs and writes each. A broken connection is resumed at the exact byte.
+//! The reader's side: reads a range of the content from an upstream registry, cuts it into pieces,
+//! and hashes, signs and writes each. A broken connection is resumed at the exact byte.
 
 mod open;
 mod piece;
@@ -44,17 +44,18 @@ use open::{RequestRole, open_origin};
 pub(crate) use open::{later_requests, sample_delay};
 use piece::ArrivingPiece;
 
-/// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
+/// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a
+/// second.
 const REPORT_BYTES: u64 = 1 << 20;
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a registry that has broken off in a blob is retried while it answers with errors, as in a restart. A client that
-/// pulls the blob in one request would not notice that either.
+/// How long a registry that has broken off in a blob is retried while it answers with errors, as in
+/// a restart. A client that pulls the blob in one request would not notice that either.
 const RETRY_ERRORS_FOR: Duration = Duration::from_secs(20);
 /// A registry that has responded this shortly before a read was within reach when the pull began.
 const RECENT_RESPONSE: Duration = Duration::from_secs(60);
 const RETRY_PAUSES: Pauses = Pauses::new(Duration::from_millis(200), Duration::from_secs(4));
-/// Part of a piece is exposed early only if no more data is ready, because that costs an extra write and read; or if
-/// this much has arrived.
+/// Part of a piece is exposed early only if no more data is ready, because that costs an extra
+/// write and read; or if this much has arrived.
 const EXPOSE_THRESHOLD: u64 = MIN_PIECE_LENGTH;
 /// How often to yield to other tasks on this thread before concluding that no data is ready.
 const YIELDS: u32 = 2;
@@ -62,7 +63,8 @@ const YIELDS: u32 = 2;
 const MAX_EMPTY_RESUMES: u32 = 5;
 /// How often a read that has no response yet looks what it waits for.
 const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Proxies close a connection that takes no bytes for a minute. So a paused read takes one piece in this time.
+/// Proxies close a connection that takes no bytes for a minute. So a paused read takes one piece in
+/// this time.
 const PAUSED_PIECE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The values of the download's action.
@@ -128,7 +130,8 @@ pub(crate) async fn read(
     if reader.write_queue.end().await.is_err() {
         return context.stop(DownloadFailure::Store).await;
     }
-    // This read has skipped the pieces that another transfer has written. If it ended before their arrival, it would count as failed.
+    // This read has skipped the pieces that another transfer has written. If it ended before their
+    // arrival, it would count as failed.
     drop(context.unannounced_writes.write().await);
     context
         .received(read, reader.unreported, reader.measured.width())
@@ -211,7 +214,8 @@ struct ReadOutage {
     pause: Duration,
     /// Whether the last attempt found the way to the registry cut.
     was_cut: bool,
-    /// The registry was failing before the read began, so the client has got its manifest in another way.
+    /// The registry was failing before the read began, so the client has got its manifest in
+    /// another way.
     precedes_read: bool,
 }
 
@@ -221,8 +225,9 @@ impl ReadOutage {
         self.pause
     }
 
-    /// Whether a failed connection shows that a way which worked is cut, and not that this node has none. If the registry has
-    /// responded during the attempt, its storage or token service is out of reach, unless the way has only just come back.
+    /// Whether a failed connection shows that a way which worked is cut, and not that this node has
+    /// none. If the registry has responded during the attempt, its storage or token service is out
+    /// of reach, unless the way has only just come back.
     fn is_way_cut(&mut self, attempted_at: Instant, responded_at: Option<Instant>) -> bool {
         let is_cut = !self.precedes_read
             && responded_at
@@ -320,7 +325,8 @@ impl UpstreamRangeReader {
                     let _limited = error
                         .retry_after()
                         .map(|_| self.context.shared.waits.block(self.rate_limit()));
-                    // An attempt that has timed out was pause enough. Other nodes take over from a reader that resumes late.
+                    // An attempt that has timed out was pause enough. Other nodes take over from a
+                    // reader that resumes late.
                     let pause = outage.next_pause().saturating_sub(attempted_at.elapsed());
                     tokio::time::sleep(pause.max(error.retry_after().unwrap_or_default())).await;
                     continue;
@@ -357,8 +363,9 @@ impl UpstreamRangeReader {
         Ok(())
     }
 
-    /// A direct pull waits while the registry is silent, but not if it cannot connect in the first place. The reader keeps its
-    /// lease meanwhile: without one, every node would try for itself, and read a copy when the registry is back.
+    /// A direct pull waits while the registry is silent, but not if it cannot connect in the first
+    /// place. The reader keeps its lease meanwhile: without one, every node would try for itself,
+    /// and read a copy when the registry is back.
     fn may_wait_out(
         &self,
         origin: &ContentOrigin,
@@ -393,8 +400,8 @@ impl UpstreamRangeReader {
         Some(upstream.status(None))
     }
 
-    /// Whether another node has just resolved a name of the repository. That node will wait out the silence when it gets the
-    /// lease, so clients should wait too.
+    /// Whether another node has just resolved a name of the repository. That node will wait out the
+    /// silence when it gets the lease, so clients should wait too.
     fn was_reached_only_by_another_node(&self, origin: &ContentOrigin) -> bool {
         let confirmed_ms = origin
             .repository()
@@ -434,7 +441,8 @@ impl UpstreamRangeReader {
                 view.read_at.push(origin.clone());
             }
         });
-        // Support for ranges would let a trial take pieces from the lease, when most of a patch is on its way already.
+        // Support for ranges would let a trial take pieces from the lease, when most of a patch is
+        // on its way already.
         if !is_patch && (!self.start_reported || !body.ranged) {
             self.start_reported = true;
             let answered = DownloadEvent::ReadAnswered {
@@ -463,7 +471,8 @@ impl UpstreamRangeReader {
                 Ok(chunk) => chunk,
                 Err(error) => return Ok(Some(error)),
             };
-            // In the limits' short slots. Whole chunks would hold up small blobs, and pass for a gain of further connections.
+            // In the limits' short slots. Whole chunks would hold up small blobs, and pass for a
+            // gain of further connections.
             while !chunk.is_empty() {
                 let limits = &self.context.bandwidth;
                 let length = limits
@@ -513,7 +522,8 @@ impl UpstreamRangeReader {
         pauses
     }
 
-    /// Waits while this read is paused before the piece. In the background it holds no slot that a client's download may need.
+    /// Waits while this read is paused before the piece. In the background it holds no slot that a
+    /// client's download may need.
     async fn pause_before(&mut self, origin: &ContentOrigin, index: u32) -> Result<(), ReadError> {
         let since = Instant::now();
         while self.follow_orders(index) && since.elapsed() < PAUSED_PIECE_INTERVAL {
@@ -530,7 +540,8 @@ impl UpstreamRangeReader {
         Ok(())
     }
 
-    /// Upstream sends the whole content. This read then replaces all others, also those of earlier pieces.
+    /// Upstream sends the whole content. This read then replaces all others, also those of earlier
+    /// pieces.
     fn widen_to_all_missing(&mut self) {
         let DownloadContext { shared, place, .. } = &*self.context;
         let current = shared.geometry.piece_at(self.offset);
@@ -594,8 +605,8 @@ impl UpstreamRangeReader {
         }
     }
 
-    /// Sends the request with the operator's credential or, for private content, with a client's credential that
-    /// upstream recently accepted.
+    /// Sends the request with the operator's credential or, for private content, with a client's
+    /// credential that upstream recently accepted.
     async fn opened(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
         let DownloadContext {
             upstreams,
@@ -675,8 +686,8 @@ fn server_of(body: &BlobBody) -> BlobServer {
     }
 }
 
-/// Whether more data is ready. The connection's task resumes when the stream is polled, and may need this thread to
-/// run.
+/// Whether more data is ready. The connection's task resumes when the stream is polled, and may
+/// need this thread to run.
 async fn has_data_ready(stream: &mut Peekable<ByteStream>) -> bool {
     for _ in 0..YIELDS {
         if poll!(Pin::new(&mut *stream).peek()).is_ready() {

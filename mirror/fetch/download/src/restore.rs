@@ -1,5 +1,5 @@
-//! Checks the pieces that an earlier process wrote, while the download runs. For a large layer that takes minutes, so clients and
-//! children get each piece as soon as it is checked.
+//! Checks the pieces that an earlier process wrote, while the download runs. For a large layer that
+//! takes minutes, so clients and children get each piece as soon as it is checked.
 
 use std::sync::Arc;
 

@@ -35,8 +35,8 @@ impl DownloadScope {
         matches!(self, Self::Public)
     }
 
-    /// Whether the piece hashes of every parent are trusted, whichever host signed them. A node that has the key can get
-    /// the lease, and would be trusted then too.
+    /// Whether the piece hashes of every parent are trusted, whichever host signed them. A node
+    /// that has the key can get the lease, and would be trusted then too.
     pub(crate) fn trusts_parents(&self) -> bool {
         matches!(self, Self::Private(_))
     }

@@ -1,7 +1,9 @@
-//! Gets a seed's signature for a layer whose piece hashes only mirrors have signed, as for one from before Darner's installation.
+//! Gets a seed's signature for a layer whose piece hashes only mirrors have signed, as for one from
+//! before Darner's installation.
 //!
-//! With untrusted hashes, a node must store a layer before the runtime gets a byte of it. So the first node that has done so asks a
-//! seed to fetch its copy. The seed verifies the digest and signs the hashes, and later nodes write no copy.
+//! With untrusted hashes, a node must store a layer before the runtime gets a byte of it. So the
+//! first node that has done so asks a seed to fetch its copy. The seed verifies the digest and
+//! signs the hashes, and later nodes write no copy.
 
 use darner_mirror_peer_client::peers::WantedHashes;
 use darner_proto::digest::Digest;

@@ -1,8 +1,8 @@
 //! The progress of one download, shared by its readers, its children and its driver.
 //!
-//! The [`PartialContent`] (`store/partial.rs`) owns the set of held pieces and their signed hashes. Watchers read them
-//! there after each [`DownloadProgress::change`]. Three pure state machines keep copies of the set, fed by events:
-//! `DownloadState`, `Uploads` and `Sessions`.
+//! The [`PartialContent`] (`store/partial.rs`) owns the set of held pieces and their signed hashes.
+//! Watchers read them there after each [`DownloadProgress::change`]. Three pure state machines keep
+//! copies of the set, fed by events: `DownloadState`, `Uploads` and `Sessions`.
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
@@ -34,7 +34,8 @@ pub struct SharedDownload {
     pub partial: PartialContent,
     /// The pieces that the provenance covers. An upload of the same digest writes to the same file.
     pub(crate) own_pieces: Mutex<PieceSet>,
-    /// The registries that have proved to have these bytes in another way than by sending them to the download.
+    /// The registries that have proved to have these bytes in another way than by sending them to
+    /// the download.
     proved: Mutex<Senders>,
 }
 
@@ -91,7 +92,8 @@ pub struct DownloadView {
 }
 
 impl DownloadView {
-    /// Whether a client should wait for its first byte beyond its deadline: the source may be slow, but is not dead.
+    /// Whether a client should wait for its first byte beyond its deadline: the source may be slow,
+    /// but is not dead.
     pub(crate) fn is_worth_waiting_for(&self) -> bool {
         self.has_begun || (self.has_reader && !self.found_unavailable)
     }
@@ -241,7 +243,8 @@ impl SharedDownload {
         Some(senders)
     }
 
-    /// Adds senders whose bytes match those of this download. The store records them only once the digest has matched too.
+    /// Adds senders whose bytes match those of this download. The store records them only once the
+    /// digest has matched too.
     pub fn add_proved(&self, senders: &Senders, store: &ContentStore) {
         self.proved.lock().add(senders);
         let is_verified = matches!(
@@ -258,7 +261,8 @@ impl SharedDownload {
         self.interest.lock().cancel();
     }
 
-    /// Marks a download that a seed has started for other nodes, so that it ends if they cancel theirs.
+    /// Marks a download that a seed has started for other nodes, so that it ends if they cancel
+    /// theirs.
     pub fn keep_only_for_children(&self) {
         self.interest.lock().keep_only_for_children();
     }
@@ -283,7 +287,8 @@ impl SharedDownload {
         });
     }
 
-    /// Records the source of pieces that are about to be written, so that it is known as soon as they are held.
+    /// Records the source of pieces that are about to be written, so that it is known as soon as
+    /// they are held.
     pub(crate) fn note_source(&self, pieces: impl Iterator<Item = u32>, from: ServedFrom) {
         let mut view = self.view();
         for index in pieces.filter(|index| !self.partial.holds(*index)) {

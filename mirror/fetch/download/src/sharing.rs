@@ -1,15 +1,18 @@
 //! Shares private blobs with the members to which the registry has given them too.
 //!
-//! A node that lacks a blob reads a [`sample`] of it from the registry, with its own client's credentials, and derives the
-//! blob's [`SwarmKey`]. A node that holds the blob derives the same key from its bytes. No credential is ever sent, and a
-//! key only in an [`outage`]. [`offers`] has the keys under which this node serves.
+//! A node that lacks a blob reads a [`sample`] of it from the registry, with its own client's
+//! credentials, and derives the blob's [`SwarmKey`]. A node that holds the blob derives the same
+//! key from its bytes. No credential is ever sent, and a key only in an [`outage`]. [`offers`] has
+//! the keys under which this node serves.
 //!
-//! Each request and each response carries a proof of the key. A request without it gets 404. A response without it
-//! counts as 404, and its piece hashes are not used. Proofs need TLS, so a cluster in plain text shares nothing
-//! private. Manifests, blobs of up to 32 KiB and files with credentials are never shared.
+//! Each request and each response carries a proof of the key. A request without it gets 404. A
+//! response without it counts as 404, and its piece hashes are not used. Proofs need TLS, so a
+//! cluster in plain text shares nothing private. Manifests, blobs of up to 32 KiB and files with
+//! credentials are never shared.
 //!
-//! Only nodes that have joined the task get leases. Each reads with its own client's credentials, so the scheduler
-//! tries all of them. A reader cannot renew those credentials, so it sends one request for all that it has leased.
+//! Only nodes that have joined the task get leases. Each reads with its own client's credentials,
+//! so the scheduler tries all of them. A reader cannot renew those credentials, so it sends one
+//! request for all that it has leased.
 
 pub mod offers;
 mod outage;
@@ -39,7 +42,8 @@ use crate::read::{self, ReadError};
 use crate::{DownloadScope, Downloads};
 use offers::{PrivateOffer, PrivateOffers, SampleSource};
 
-/// How many keys of blobs are remembered, and for how long. With its key a node gets a blob during an outage.
+/// How many keys of blobs are remembered, and for how long. With its key a node gets a blob during
+/// an outage.
 const MAX_KEYS: u64 = 10_000;
 const KEY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
@@ -80,7 +84,8 @@ impl PrivateSharing {
         }
     }
 
-    /// With whom a download of the blob exchanges pieces. Upstream must have linked it to the repository.
+    /// With whom a download of the blob exchanges pieces. Upstream must have linked it to the
+    /// repository.
     pub async fn scope(&self, repository: &Repository, digest: Digest, size: u64) -> DownloadScope {
         if size < MIN_SHARED_SIZE || !self.is_shared(&repository.registry) {
             return DownloadScope::Node;

@@ -1,4 +1,5 @@
-//! A place from which a lease holder reads a blob ahead of the registry. A site's relay plugs in here.
+//! A place from which a lease holder reads a blob ahead of the registry. A site's relay plugs in
+//! here.
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -23,8 +24,8 @@ pub trait BlobSource: Debug + Send + Sync {
 
 /// What a source knows of one download.
 pub trait SourcedDownload: Debug + Send + Sync {
-    /// Fails if neither the source nor the registry answers. The reader waits for that as for any outage. A body may end
-    /// early, and the reader then opens the rest.
+    /// Fails if neither the source nor the registry answers. The reader waits for that as for any
+    /// outage. A body may end early, and the reader then opens the rest.
     fn open(
         self: Arc<Self>,
         read: SourceRead,

@@ -1,5 +1,5 @@
-//! The rate limit of a background download. Its requester sets the limit, which is lifted as soon as a client wants the
-//! same content.
+//! The rate limit of a background download. Its requester sets the limit, which is lifted as soon
+//! as a client wants the same content.
 
 use darner_mirror_limits::bandwidth::BandwidthLimit;
 use parking_lot::Mutex;

@@ -1,7 +1,7 @@
 //! What a download waits for.
 //!
-//! This steers the download, its children and its scheduler: a reader that waits for a limit or for its disk is not
-//! replaced as slow. The records of pulls only read the totals.
+//! This steers the download, its children and its scheduler: a reader that waits for a limit or for
+//! its disk is not replaced as slow. The records of pulls only read the totals.
 
 mod clock;
 

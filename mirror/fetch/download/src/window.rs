@@ -1,4 +1,5 @@
-//! The pieces of a download that stay in memory, for one client and for children. The download's state machine decides which.
+//! The pieces of a download that stay in memory, for one client and for children. The download's
+//! state machine decides which.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,7 +24,8 @@ use crate::shared::{DownloadProgress, SharedDownloadPhase};
 
 /// A shorter window would stand still while one of its pieces is withheld from a child.
 const MIN_SPREAD_PIECES: u32 = 8;
-/// A piece that has left the memory may still be in the client's socket. Children wait longer than this for a piece.
+/// A piece that has left the memory may still be in the client's socket. Children wait longer than
+/// this for a piece.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 const WRITTEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -113,7 +115,8 @@ impl PieceWindow {
         self.content.lock().ingest.is_some()
     }
 
-    /// Closes the runtime's file if the runtime has removed it, and `is_needed` says that its blocks must be free.
+    /// Closes the runtime's file if the runtime has removed it, and `is_needed` says that its
+    /// blocks must be free.
     pub(crate) fn release_removed_file(&self, is_needed: impl FnOnce() -> bool) {
         let ingest = self.content.lock().ingest.clone();
         if let Some(ingest) = ingest.filter(|ingest| ingest.is_removed() && is_needed()) {
@@ -247,7 +250,8 @@ impl PieceWindow {
             .checked
             .get(&index)
             .map(|it| it.evidence.clone());
-        // Early parts come from upstream, so a parent's copy of their piece says nothing about them.
+        // Early parts come from upstream, so a parent's copy of their piece says nothing about
+        // them.
         let evidence = evidence.filter(|it| is_whole || matches!(it, PieceEvidence::Upstream));
         if !evidence.is_some_and(|evidence| chain.skip(&evidence)) {
             self.states.hash_piece(chain, index, bytes);
@@ -303,7 +307,8 @@ impl PieceWindow {
             .collect()
     }
 
-    /// A piece that has arrived; `None` if it has been dropped. If it is in memory now, the window may move on meanwhile.
+    /// A piece that has arrived; `None` if it has been dropped. If it is in memory now, the window
+    /// may move on meanwhile.
     pub fn piece(
         self: &Arc<Self>,
         index: u32,

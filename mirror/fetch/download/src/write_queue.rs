@@ -1,8 +1,9 @@
-//! Verifies or signs, writes and announces complete pieces while the next ones arrive. Pieces are handled in batches,
-//! because each batch wakes all watchers of the download: on a fast link, one wake-up per piece would cost as much as
-//! receiving.
+//! Verifies or signs, writes and announces complete pieces while the next ones arrive. Pieces are
+//! handled in batches, because each batch wakes all watchers of the download: on a fast link, one
+//! wake-up per piece would cost as much as receiving.
 //!
-//! A window has no disk to wait for. Its pieces are verified at once, while they are in the processor's cache.
+//! A window has no disk to wait for. Its pieces are verified at once, while they are in the
+//! processor's cache.
 
 use std::sync::Arc;
 
@@ -64,8 +65,8 @@ impl PieceWriteQueue {
         }
     }
 
-    /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`PieceWriteQueue::end`] says
-    /// why.
+    /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped:
+    /// [`PieceWriteQueue::end`] says why.
     pub(crate) async fn take(&mut self, index: u32, piece: Bytes) -> bool {
         match self {
             Self::File(queue) => queue.take(index, piece).await,
@@ -100,7 +101,8 @@ impl WindowWriter {
             ByteSource::Registry if self.window.role == WindowRole::Guest => None,
             _ => Some((self.check)(index, &piece)?),
         };
-        // Nothing is awaited after this, so a cancelled transfer leaves the download and the window in agreement.
+        // Nothing is awaited after this, so a cancelled transfer leaves the download and the window
+        // in agreement.
         self.context.send(arrival(index, self.from)).await;
         self.context.gained(&[index], self.from);
         self.window

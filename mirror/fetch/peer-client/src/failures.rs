@@ -1,10 +1,12 @@
 //! Whether the cluster is worth waiting for.
 //!
-//! A look-up, download or pass-through that has taken [the last step](super::last_step) records here if upstream then delivered
-//! what the cluster had not. The next ones wait only a moment, so an image of many layers pays the timeout once.
-//! The cluster is still asked first, and its first delivery ends this.
+//! A look-up, download or pass-through that has taken [the last step](super::last_step) records
+//! here if upstream then delivered what the cluster had not. The next ones wait only a moment, so
+//! an image of many layers pays the timeout once. The cluster is still asked first, and its first
+//! delivery ends this.
 //!
-//! A failure counts for 30 s. A node that still gets pieces, of any blob, takes the cluster for busy and records none.
+//! A failure counts for 30 s. A node that still gets pieces, of any blob, takes the cluster for
+//! busy and records none.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +19,8 @@ use tokio::time::Instant;
 
 use super::{ClusterCondition, ClusterFinding, Peers, SwarmHandle};
 
-/// After this time the cluster gets the full timeout again: with small blobs, upstream may always be first.
+/// After this time the cluster gets the full timeout again: with small blobs, upstream may always
+/// be first.
 const REMEMBER_FOR: Duration = Duration::from_secs(30);
 const MAX_RECORDS: usize = 256;
 

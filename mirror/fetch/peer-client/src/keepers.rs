@@ -1,22 +1,23 @@
-//! Decides which hosts this node uses as schedulers: the *named* ones, or, if none of them is reachable, the *keepers*:
-//! gossip members that stand in for them. Pure.
+//! Decides which hosts this node uses as schedulers: the *named* ones, or, if none of them is
+//! reachable, the *keepers*: gossip members that stand in for them. Pure.
 //!
 //! ```text
 //! named --(none connected for a while)--> kept among members --(one connected)--> named
 //! ```
-//! The node keeps dialling the named schedulers. The first that returns takes over the tasks before the keepers are
-//! disconnected, so no download is without a scheduler in between. If no scheduler is named, the keepers are used from
-//! the start.
+//! The node keeps dialling the named schedulers. The first that returns takes over the tasks before
+//! the keepers are disconnected, so no download is without a scheduler in between. If no scheduler
+//! is named, the keepers are used from the start.
 //!
-//! Gossip sometimes declares a slow member dead, on some nodes sooner than on others. So that nodes still agree, a
-//! keeper with an open session stays a keeper for a grace period; the session with a dead one ends by itself.
+//! Gossip sometimes declares a slow member dead, on some nodes sooner than on others. So that nodes
+//! still agree, a keeper with an open session stays a keeper for a grace period; the session with a
+//! dead one ends by itself.
 //!
-//! When the keepers take over, all nodes connect to all of them at once. A node treats none as connected until all are,
-//! or a timeout has passed. Otherwise a download would move from keeper to keeper as they connect, and two nodes would
-//! register it with different ones.
+//! When the keepers take over, all nodes connect to all of them at once. A node treats none as
+//! connected until all are, or a timeout has passed. Otherwise a download would move from keeper to
+//! keeper as they connect, and two nodes would register it with different ones.
 //!
-//! The keepers take over after 0.3 s. A node that alone loses the schedulers uses keepers that the other nodes do not
-//! use, and so reads upstream for itself.
+//! The keepers take over after 0.3 s. A node that alone loses the schedulers uses keepers that the
+//! other nodes do not use, and so reads upstream for itself.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,15 +29,15 @@ use darner_service_gossip::members::{KEEPERS, rank};
 
 use super::sessions::SessionInput;
 
-/// Ticks (tenths of a second) without any scheduler before failing over to the keepers. Shorter than the time for which
-/// a download waits for a scheduler.
+/// Ticks (tenths of a second) without any scheduler before failing over to the keepers. Shorter
+/// than the time for which a download waits for a scheduler.
 const FAILOVER_TICKS: u32 = 3;
 /// The same at startup, when the named schedulers get longer to connect.
 const STARTUP_FAILOVER_TICKS: u32 = 20;
 /// Ticks to wait for all keepers to connect when they take over.
 const CONNECT_TICKS: u32 = 8;
-/// Ticks for which a keeper with an open session stays one after gossip has dropped it. A member that was wrongly
-/// declared dead rejoins sooner.
+/// Ticks for which a keeper with an open session stays one after gossip has dropped it. A member
+/// that was wrongly declared dead rejoins sooner.
 const GRACE_TICKS: u32 = 150;
 /// Appended to a keeper's id, so that it differs from that of a scheduler on the same node.
 const SUFFIX: &str = ".mirror";
@@ -116,7 +117,8 @@ impl SchedulerSelector {
         self.choose();
     }
 
-    /// Chooses the highest ranked of the members and of the dropped keepers that are in their grace period.
+    /// Chooses the highest ranked of the members and of the dropped keepers that are in their grace
+    /// period.
     fn choose(&mut self) {
         let Self {
             members,

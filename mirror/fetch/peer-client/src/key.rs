@@ -1,8 +1,10 @@
-//! The key of a private blob, by which nodes show each other that the registry has given them access. Pure.
+//! The key of a private blob, by which nodes show each other that the registry has given them
+//! access. Pure.
 //!
-//! It is derived from the registry's name, the digest, the size and a sample of the blob. The id of the task is a hash of the key,
-//! so it tells schedulers nothing. A proof is an HMAC of the TLS session and the sender's part in it: it is useless in any
-//! other session, and cannot be sent back.
+//! It is derived from the registry's name, the digest, the size and a sample of the blob. The id of
+//! the task is a hash of the key, so it tells schedulers nothing. A proof is an HMAC of the TLS
+//! session and the sender's part in it: it is useless in any other session, and cannot be sent
+//! back.
 
 use std::fmt;
 

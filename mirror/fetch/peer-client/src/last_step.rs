@@ -1,5 +1,5 @@
-//! Decides when a node stops waiting for the cluster and asks upstream itself: the last step of look-ups, downloads and
-//! pass-throughs. Pure.
+//! Decides when a node stops waiting for the cluster and asks upstream itself: the last step of
+//! look-ups, downloads and pass-throughs. Pure.
 //!
 //! | the node has | it |
 //! |---|---|
@@ -7,20 +7,24 @@
 //! | a reader that receives bytes, however slowly, or waits for an operator's limit | waits |
 //! | a reader that is alive and gets no bytes | probes the registry, and reads if only the probe is answered |
 //!
-//! A wait is no failure: on a full link, a second read of the same bytes only fills the link further. Nodes that are in contact
-//! take each step in [`Turn`], so that the first one can read for all. A download also complains to its scheduler, which
-//! usually replaces a slow reader long before any of this applies.
+//! A wait is no failure: on a full link, a second read of the same bytes only fills the link
+//! further. Nodes that are in contact take each step in [`Turn`], so that the first one can read
+//! for all. A download also complains to its scheduler, which usually replaces a slow reader long
+//! before any of this applies.
 //!
-//! No scheduler can forbid or stop the last step, and no word of another node holds a client forever:
+//! No scheduler can forbid or stop the last step, and no word of another node holds a client
+//! forever:
 //!
 //! - A reader reports what it waits for and when it last got a byte. Nodes pass that on unchanged.
-//! - Contact has failed after five seconds without a sign. The node then reads without a lease, until a parent offers
-//!   those pieces.
-//! - A probe requests one byte. The nodes send it one at a time, when the reader has had no byte for 15 s.
+//! - Contact has failed after five seconds without a sign. The node then reads without a lease,
+//!   until a parent offers those pieces.
+//! - A probe requests one byte. The nodes send it one at a time, when the reader has had no byte
+//!   for 15 s.
 //!
-//! A download outlasts a silent registry for four minutes. Its reader keeps the lease if the download has begun, or if
-//! the registry responded to that node in the minute before. A definite error ends the download, and so does a registry
-//! or storage that cannot be reached from the start.
+//! A download outlasts a silent registry for four minutes. Its reader keeps the lease if the
+//! download has begun, or if the registry responded to that node in the minute before. A definite
+//! error ends the download, and so does a registry or storage that cannot be reached from the
+//! start.
 
 use std::time::Duration;
 
@@ -28,7 +32,8 @@ use darner_proto::amounts::WaitCause;
 use darner_proto::peer::ReaderReport;
 use darner_proto::timeouts;
 
-/// New parents and leases delay the last step by this much at most, so that the client gets a byte before its deadline.
+/// New parents and leases delay the last step by this much at most, so that the client gets a byte
+/// before its deadline.
 const MAX_NEW_SOURCE_DELAY: Duration = Duration::from_secs(2);
 /// The nodes before this one may have no client, so it waits for no more of them.
 const MAX_EARLIER_NODES: u32 = 3;
@@ -52,7 +57,8 @@ pub enum ClusterFinding {
     Fails,
 }
 
-/// A node's position in the content's rendezvous order, among itself and the mirrors that it is in contact with.
+/// A node's position in the content's rendezvous order, among itself and the mirrors that it is in
+/// contact with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Turn {
     pub position: u32,
@@ -189,7 +195,8 @@ impl ClusterWait {
         self.contact(now);
     }
 
-    /// With untrusted hashes, the piece may be from another node's fallback, and says nothing about the cluster.
+    /// With untrusted hashes, the piece may be from another node's fallback, and says nothing about
+    /// the cluster.
     pub fn parent_delivered(&mut self, now: Duration, is_trusted: bool) {
         self.received(now);
         self.has_piece_from_parent = true;
@@ -242,8 +249,8 @@ impl ClusterWait {
         waited >= timeouts::COSTLY_WAIT
     }
 
-    /// For a node whose client waits, and that does not read upstream. After [`LastStep::Read`] the caller calls
-    /// [`ClusterWait::fell_back`].
+    /// For a node whose client waits, and that does not read upstream. After [`LastStep::Read`] the
+    /// caller calls [`ClusterWait::fell_back`].
     pub fn next_step(&mut self, now: Duration, node: WaitingNode) -> LastStep {
         if now >= self.contact_lost_at(node) {
             return LastStep::Read;
@@ -295,8 +302,8 @@ impl ClusterWait {
         last_byte.is_some_and(|age| now > self.fell_back_at + age)
     }
 
-    /// Whether a fallback ends on a parent's word that the cluster delivers again. It does so once until a piece arrives, so
-    /// that a lying parent cannot keep a client waiting.
+    /// Whether a fallback ends on a parent's word that the cluster delivers again. It does so once
+    /// until a piece arrives, so that a lying parent cannot keep a client waiting.
     pub fn yields(&mut self, now: Duration) -> bool {
         if std::mem::replace(&mut self.has_yielded, true) {
             return false;
@@ -310,7 +317,8 @@ impl ClusterWait {
         now >= self.started_at + self.complaint_delay()
     }
 
-    /// Whether no node has received a byte for as long as it takes to complain. A reader may be in contact all the same.
+    /// Whether no node has received a byte for as long as it takes to complain. A reader may be in
+    /// contact all the same.
     pub fn has_stalled(&self, now: Duration) -> bool {
         now >= self.silent_since() + timeouts::COMPLAINT
     }
@@ -343,7 +351,8 @@ impl ClusterWait {
         self.received_at.max(heard_at).max(self.excused_at)
     }
 
-    /// No scheduler replaces the reader for a node that cannot complain, so that node does not wait as long for a first byte.
+    /// No scheduler replaces the reader for a node that cannot complain, so that node does not wait
+    /// as long for a first byte.
     fn probes_begin_at(&self, node: WaitingNode) -> Duration {
         let has_begun = self.heard_at.is_some() || self.has_piece_from_parent;
         let silence = if node.can_complain || has_begun {

@@ -1,9 +1,10 @@
 //! Connects this node to the cluster: sessions with the schedulers, and requests to peers.
 //!
-//! [`sessions`] decides what to send to each scheduler and [`keepers`] which hosts act as schedulers (both pure).
-//! [`link`] maintains one connection, [`peers`] fetches from other nodes, and [`key`] has the proofs for private blobs.
-//! This file is the driver that connects them. Tasks decide what to do with pieces, parents and
-//! leases; this module does not use the store. [`failures`] and [`port_check`] notice a broken cluster.
+//! [`sessions`] decides what to send to each scheduler and [`keepers`] which hosts act as
+//! schedulers (both pure). [`link`] maintains one connection, [`peers`] fetches from other nodes,
+//! and [`key`] has the proofs for private blobs. This file is the driver that connects them. Tasks
+//! decide what to do with pieces, parents and leases; this module does not use the store.
+//! [`failures`] and [`port_check`] notice a broken cluster.
 
 mod failures;
 pub mod keepers;
@@ -49,9 +50,11 @@ pub use seed_scope::MAX_OWNERS;
 use seed_scope::SeedScope;
 use sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
 
-/// The length of the driver's input queue. It only routes, so a longer queue would only hide a stall.
+/// The length of the driver's input queue. It only routes, so a longer queue would only hide a
+/// stall.
 const INPUTS: usize = 4096;
-/// The length of a task's queue of scheduler events. A task that lets it fill is stuck, and its lease expires.
+/// The length of a task's queue of scheduler events. A task that lets it fill is stuck, and its
+/// lease expires.
 const TASK_EVENTS: usize = 256;
 /// The length of the queue of leases for tasks that this node does not have yet.
 const NEW_LEASES: usize = 1024;
@@ -104,8 +107,8 @@ pub struct SwarmHandle {
 type DuplicateIdReport = Arc<Mutex<Option<(Instant, String)>>>;
 
 impl SwarmHandle {
-    /// Connects to the schedulers as `me`. The receiver yields leases for tasks that are not running, each with the
-    /// scheduler that granted it.
+    /// Connects to the schedulers as `me`. The receiver yields leases for tasks that are not
+    /// running, each with the scheduler that granted it.
     pub fn start(
         me: impl Into<AdvertisedHost>,
         schedulers: Schedulers,
@@ -151,7 +154,8 @@ impl SwarmHandle {
         self.stopped.cancel();
     }
 
-    /// Describes a current problem: another machine has this node's id, or no scheduler is reachable.
+    /// Describes a current problem: another machine has this node's id, or no scheduler is
+    /// reachable.
     pub fn current_problem(&self) -> Option<String> {
         let duplicate_id = self.duplicate_id.lock().clone();
         if let Some((_, warning)) =
@@ -174,8 +178,8 @@ impl SwarmHandle {
         self.me.configured()
     }
 
-    /// The candidates for owning a repository: the seeds, or without seeds some mirrors. May include this node; empty
-    /// until a scheduler or manager has sent a list.
+    /// The candidates for owning a repository: the seeds, or without seeds some mirrors. May
+    /// include this node; empty until a scheduler or manager has sent a list.
     pub fn owners(&self) -> Vec<Host> {
         self.owners.borrow().clone()
     }
@@ -324,7 +328,8 @@ impl SwarmDriver {
         };
     }
 
-    /// Fills in the held keys: for a newly connected scheduler, or for all after store events were missed.
+    /// Fills in the held keys: for a newly connected scheduler, or for all after store events were
+    /// missed.
     fn with_keys(&self, mut input: SessionInput) -> SessionInput {
         if let SessionInput::Up { keys, .. } | SessionInput::Inventory(keys) = &mut input {
             *keys = (self.inventory.keys)();
@@ -332,7 +337,8 @@ impl SwarmDriver {
         input
     }
 
-    /// Uses the manager's list of seeds until a scheduler, which knows which are alive, sends its own.
+    /// Uses the manager's list of seeds until a scheduler, which knows which are alive, sends its
+    /// own.
     fn members_changed(&mut self, membership: &ClusterView) {
         if self.owners.borrow().is_empty() && !membership.seeds.is_empty() {
             self.owners.send_replace(membership.seeds.clone());

@@ -1,7 +1,7 @@
 //! The connection to one scheduler: connects, runs a session, and reconnects until it is stopped.
 //!
-//! If messages pile up because the scheduler is overloaded, the node opens a new session and announces everything
-//! again, slowly.
+//! If messages pile up because the scheduler is overloaded, the node opens a new session and
+//! announces everything again, slowly.
 
 use std::time::Duration;
 
@@ -32,7 +32,8 @@ const HEARTBEAT: Duration = Duration::from_millis(1500);
 const PROBE_INTERVAL: Duration = Duration::from_millis(2500);
 /// Between attempts to open a session.
 const BACKOFF: Pauses = Pauses::new(Duration::from_millis(50), Duration::from_secs(1));
-/// The back-off when another machine has this node's id, and the two keep taking each other's session.
+/// The back-off when another machine has this node's id, and the two keep taking each other's
+/// session.
 const DUPLICATE_ID_BACKOFF: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(60));
 /// A session that has lasted this long resets the back-off for a duplicate id.
 const STABLE_SESSION: Duration = Duration::from_secs(90);
@@ -51,7 +52,8 @@ pub(super) enum SchedulerLinkEvent {
 pub(super) struct SchedulerSession {
     /// The queue of messages to the scheduler.
     pub(super) outgoing: mpsc::Sender<NodeMessage>,
-    /// Cancelled when the queue overflows: the session ends, and the next one announces everything again.
+    /// Cancelled when the queue overflows: the session ends, and the next one announces everything
+    /// again.
     pub(super) overrun: CancellationToken,
 }
 

@@ -44,7 +44,8 @@ pub use senders::SENDERS;
 
 /// Kept-alive connections to one peer.
 const IDLE_PER_PEER: usize = 8;
-/// Shorter than the server's idle timeout, so that no request is sent on a connection that is being closed.
+/// Shorter than the server's idle timeout, so that no request is sent on a connection that is being
+/// closed.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// A reply to a look-up carries a manifest of up to 4 MiB and little else.
 const MAX_REPLY: usize = (4 << 20) + (64 << 10);
@@ -184,7 +185,8 @@ impl Peers {
         &self.reachability
     }
 
-    /// Asks a repository's owner, or any holder of its records. The reply comes with its [`SENDERS`]. The caller limits the time.
+    /// Asks a repository's owner, or any holder of its records. The reply comes with its
+    /// [`SENDERS`]. The caller limits the time.
     pub async fn resolve(
         &self,
         host: &Host,
@@ -216,7 +218,8 @@ impl Peers {
         let _ = self.send_with_timeout(host, request).await;
     }
 
-    /// Streams which pieces of `task` the peer has. A seed that has no such task starts one, to read it from `origins`.
+    /// Streams which pieces of `task` the peer has. A seed that has no such task starts one, to
+    /// read it from `origins`.
     pub async fn availability(
         &self,
         host: &Host,
@@ -263,7 +266,8 @@ impl Peers {
         ))
     }
 
-    /// The size of `task` at `host`, held or downloading, and the time until it expires there, if it does.
+    /// The size of `task` at `host`, held or downloading, and the time until it expires there, if
+    /// it does.
     pub async fn size(
         &self,
         host: &Host,
@@ -382,8 +386,8 @@ pub fn is_multiplexed(path: &str) -> bool {
         || (path.starts_with(PRIVATE_PREFIX) && path.ends_with("/doubt"))
 }
 
-/// Checks that the answering peer is the host we dialled, since addresses get reused. Seeds are trusted more, so a
-/// seed's certificate must also say that it is one.
+/// Checks that the answering peer is the host we dialled, since addresses get reused. Seeds are
+/// trusted more, so a seed's certificate must also say that it is one.
 fn is_expected_peer(peer: &Peer, host: &Host) -> bool {
     peer.id == host.id && (host.role != Role::Seed || peer.role == Role::Seed.into())
 }

@@ -1,8 +1,9 @@
 //! Finds closed ports and wrong addresses before a pull meets them.
 //!
-//! In each *round*, a scheduler has two other nodes ping this one, and this node pings one of the owners. [`rounds`] (pure)
-//! draws the conclusions; this file sends the pings. The findings are degraded parts of the process, which is how
-//! `darner doctor`, `darner status` and the console get them.
+//! In each *round*, a scheduler has two other nodes ping this one, and this node pings one of the
+//! owners. [`rounds`] (pure) draws the conclusions; this file sends the pings. The findings are
+//! degraded parts of the process, which is how `darner doctor`, `darner status` and the console get
+//! them.
 
 mod rounds;
 
@@ -25,9 +26,11 @@ use super::sessions::SessionInput;
 use super::{Peers, SwarmHandle};
 use rounds::PingRounds;
 
-/// The limit on pings in progress for other nodes, and on such nodes that are remembered as unreachable.
+/// The limit on pings in progress for other nodes, and on such nodes that are remembered as
+/// unreachable.
 const MAX_ORDERED: usize = 16;
-/// How long a node counts as a member after it asked for a ping. One that is unreachable asks more often.
+/// How long a node counts as a member after it asked for a ping. One that is unreachable asks more
+/// often.
 const MEMBER_FOR: Duration = Duration::from_secs(60);
 /// Unreachable nodes that are named; the others are counted.
 const MAX_NAMED: usize = 3;
@@ -38,7 +41,8 @@ pub struct PortCheck {
     swarm: SwarmHandle,
     peers: Peers,
     rounds: Arc<Mutex<PingRounds>>,
-    /// The nodes that asked for a ping when they were already unreachable, and when. So these have not just left.
+    /// The nodes that asked for a ping when they were already unreachable, and when. So these have
+    /// not just left.
     unreachable_members: Arc<Mutex<BTreeMap<HostId, (Host, Instant)>>>,
 }
 

@@ -1,10 +1,12 @@
 //! The registries that seeds do not contact. For those, the rules of a cluster without seeds apply.
 //!
-//! A seed *declines* a registry that its settings or its policy on addresses rule out. Only the seed's own reply tells this node
-//! so: the node's settings and name servers may differ, and no failure or mirror must be able to change which hosts it trusts.
+//! A seed *declines* a registry that its settings or its policy on addresses rule out. Only the
+//! seed's own reply tells this node so: the node's settings and name servers may differ, and no
+//! failure or mirror must be able to change which hosts it trusts.
 //!
-//! If the seeds that own a repository decline, mirrors own it, sign its pieces, and vouch for its tags in an outage.
-//! The node asks the seeds again after a minute, and in an outage. A seed that declines returns a lease at once.
+//! If the seeds that own a repository decline, mirrors own it, sign its pieces, and vouch for its
+//! tags in an outage. The node asks the seeds again after a minute, and in an outage. A seed that
+//! declines returns a lease at once.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,8 +18,8 @@ use tokio::time::Instant;
 
 use super::SwarmHandle;
 
-/// Owners that are tried before this node asks upstream itself. The second covers the time in which the first has
-/// failed and is still listed.
+/// Owners that are tried before this node asks upstream itself. The second covers the time in which
+/// the first has failed and is still listed.
 pub const MAX_OWNERS: usize = 2;
 /// After this time a seed is asked again, since its settings may have changed.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);

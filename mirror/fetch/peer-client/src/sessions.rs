@@ -1,8 +1,8 @@
 //! Decides what this node sends to each scheduler, and handles the schedulers' messages. Pure.
 //!
-//! Tasks and keys are assigned by rendezvous order among the connected schedulers. A task registers with the first. A
-//! held key is announced to the first two ([`holdings`]), so the loss of one needs no new announcement, and no
-//! scheduler needs memory for all keys.
+//! Tasks and keys are assigned by rendezvous order among the connected schedulers. A task registers
+//! with the first. A held key is announced to the first two ([`holdings`]), so the loss of one
+//! needs no new announcement, and no scheduler needs memory for all keys.
 //!
 //! ```text
 //! task:   alone --(a scheduler is up)--> attended --(it goes down, another is up)--> attended
@@ -12,10 +12,11 @@
 //! When a scheduler comes up that ranks before a task's present one, the task moves to it, and its
 //! lease moves along as a claim. The download goes on meanwhile with the parents it knows.
 //!
-//! Nodes may see different schedulers for a while, so two schedulers may manage the same task. This node obeys only the
-//! one that it registered the task with. A lease from another causes no second upstream read: the node just reports its
-//! progress there too (as a *secondary*), so that the nodes of that scheduler can fetch the pieces.
-//! Both schedulers pick the same seed. At worst, a blob is read once more for each list of schedulers.
+//! Nodes may see different schedulers for a while, so two schedulers may manage the same task. This
+//! node obeys only the one that it registered the task with. A lease from another causes no second
+//! upstream read: the node just reports its progress there too (as a *secondary*), so that the
+//! nodes of that scheduler can fetch the pieces. Both schedulers pick the same seed. At worst, a
+//! blob is read once more for each list of schedulers.
 
 mod finds;
 mod holdings;
@@ -38,15 +39,15 @@ use finds::Finds;
 use holdings::{KEEPERS, KeyAnnouncer};
 use size_limits::SchedulerSizeLimits;
 
-/// Nodes spread their announcements to a returning scheduler over this many ticks: two seconds, as long as it waits
-/// before it grants a lease. It asks for keys that it needs earlier.
+/// Nodes spread their announcements to a returning scheduler over this many ticks: two seconds, as
+/// long as it waits before it grants a lease. It asks for keys that it needs earlier.
 const JITTER_TICKS: u32 = 20;
-/// After this many ticks without any scheduler, new downloads no longer wait for one. Longer than the failover to the
-/// keepers, see [`super::keepers`].
+/// After this many ticks without any scheduler, new downloads no longer wait for one. Longer than
+/// the failover to the keepers, see [`super::keepers`].
 const EXPECT_TICKS: u32 = 30;
 
-/// The limit on tasks that move to another scheduler in one tick. A scheduler ends a session that sends a thousand
-/// messages at once, and so does this node when as many are queued.
+/// The limit on tasks that move to another scheduler in one tick. A scheduler ends a session that
+/// sends a thousand messages at once, and so does this node when as many are queued.
 const MAX_JOINS_PER_TICK: usize = 256;
 
 /// An input of the state machine.
@@ -68,7 +69,8 @@ pub enum SessionInput {
     Gained(Progress),
     /// It does not have these pieces after all: they were on its disk, and are corrupt.
     Lost(TaskId, Vec<u32>),
-    /// It reads these pieces upstream while it has no scheduler. The next one adopts that read as a lease, or ends it.
+    /// It reads these pieces upstream while it has no scheduler. The next one adopts that read as a
+    /// lease, or ends it.
     Claim(TaskId, Vec<Range<u32>>),
     /// A task has ended.
     Leave(TaskId, Outcome),
@@ -82,7 +84,8 @@ pub enum SessionInput {
     Held(Vec<Digest>),
     /// The node no longer holds these.
     Withdrawn(Vec<Digest>),
-    /// The full set of held keys, after store events were missed. [`super::SwarmHandle`] fills it in, as for [`SessionInput::Up`].
+    /// The full set of held keys, after store events were missed. [`super::SwarmHandle`] fills it
+    /// in, as for [`SessionInput::Up`].
     Inventory(Vec<Digest>),
     /// A tenth of a second has passed: the next batch of pending messages may be sent.
     Tick,
@@ -111,8 +114,8 @@ pub enum SessionOutput {
     Disconnect(HostId),
     Send(HostId, NodeMessage),
     Notify(TaskId, TaskEvent),
-    /// A lease for a task that this node does not have. The node must start the task, and feed the lease in again once
-    /// the task has joined.
+    /// A lease for a task that this node does not have. The node must start the task, and feed the
+    /// lease in again once the task has joined.
     Begin(HostId, Lease),
     /// The candidates for owning a repository.
     Owners(Vec<Host>),
@@ -141,7 +144,8 @@ pub enum TaskEvent {
         parents: Vec<Parent>,
         /// The hosts whose piece maps are trusted.
         signers: Vec<(HostId, SigningKey)>,
-        /// Only mirrors hold the content and no node reads it, so no further host will sign its pieces.
+        /// Only mirrors hold the content and no node reads it, so no further host will sign its
+        /// pieces.
         mirrors_only: bool,
     },
     /// Read from upstream.
@@ -176,8 +180,8 @@ struct Registration {
 }
 
 impl Sessions {
-    /// Sessions of the node `me`. Each node delays its announcements to a returning scheduler by a different number of
-    /// ticks, so that they do not all arrive at once.
+    /// Sessions of the node `me`. Each node delays its announcements to a returning scheduler by a
+    /// different number of ticks, so that they do not all arrive at once.
     pub fn of(me: &HostId) -> Self {
         // Any fixed key will do.
         let rank = rendezvous::rank(&Digest::Sha256([0; 32]), me);
@@ -188,7 +192,8 @@ impl Sessions {
         }
     }
 
-    /// Uses the manager's list of owners until a scheduler, which knows which are alive, sends its own.
+    /// Uses the manager's list of owners until a scheduler, which knows which are alive, sends its
+    /// own.
     pub fn set_initial_owners(&mut self, owners: &[Host]) {
         if self.owners.is_empty() {
             self.owners = owners.to_vec();

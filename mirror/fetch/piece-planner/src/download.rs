@@ -1,5 +1,5 @@
-//! The state machine of one download. Pure: [`DownloadState::apply`] takes an event and returns actions, which the
-//! driver carries out.
+//! The state machine of one download. Pure: [`DownloadState::apply`] takes an event and returns
+//! actions, which the driver carries out.
 //!
 //! ```text
 //! missing --(lease)--> being read from upstream --+
@@ -61,11 +61,11 @@ use upstream::{OwnRead, UpstreamReader};
 use window::DownloadWindow;
 pub use window::{RuntimeLayer, WindowExtent, WindowPlan, WindowRole, has_enough_holders};
 
-/// A longer gap between two events means that this process was paused. The download's clock skips the rest: the silence of
-/// other nodes in that time is no evidence.
+/// A longer gap between two events means that this process was paused. The download's clock skips
+/// the rest: the silence of other nodes in that time is no evidence.
 pub const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
-/// The wait for trusted hashes of small content, once every parent has announced pieces: its clients lose little by waiting
-/// for the whole digest.
+/// The wait for trusted hashes of small content, once every parent has announced pieces: its
+/// clients lose little by waiting for the whole digest.
 const TRUSTED_HASHES_OF_SMALL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -87,7 +87,8 @@ pub struct DownloadState {
     lost: Vec<u32>,
     /// `None` while the task has a scheduler.
     fallback: Option<NoSchedulerFallback>,
-    /// The scheduler's verdict that no node can deliver, while this node tries upstream nevertheless.
+    /// The scheduler's verdict that no node can deliver, while this node tries upstream
+    /// nevertheless.
     no_source: Option<ReturnReason>,
     reporter: ProgressReporter,
     /// The next piece that the download needs, and since when.
@@ -177,8 +178,8 @@ impl DownloadState {
         }
     }
 
-    /// When the next busy parent can be retried, or the short wait for a failing cluster ends. The driver should send
-    /// [`DownloadEvent::Tick`] then.
+    /// When the next busy parent can be retried, or the short wait for a failing cluster ends. The
+    /// driver should send [`DownloadEvent::Tick`] then.
     pub fn wake_at(&self) -> Option<Duration> {
         let is_failing = self.wait.condition == ClusterCondition::Failing;
         let fallback_at = (is_failing && self.may_fall_back())
@@ -207,7 +208,8 @@ impl DownloadState {
         self.own_wait = cause;
     }
 
-    /// Names the pieces that an earlier process wrote. None is fetched before its [`DownloadEvent::Restored`].
+    /// Names the pieces that an earlier process wrote. None is fetched before its
+    /// [`DownloadEvent::Restored`].
     pub fn set_restoring(&mut self, pieces: PieceSet) {
         self.core.restoring = pieces;
     }
@@ -217,8 +219,8 @@ impl DownloadState {
         self.wait.take_finding()
     }
 
-    /// Whether an offer from a parent can cause no action before the next other event. The simulator delivers offers in
-    /// batches then.
+    /// Whether an offer from a parent can cause no action before the next other event. The
+    /// simulator delivers offers in batches then.
     pub fn is_saturated(&self) -> bool {
         self.core.window.is_none()
             && !self.upstream.has_duty()
@@ -326,7 +328,8 @@ impl DownloadState {
         self.upstream.sample_delay = delay;
     }
 
-    /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
+    /// Starts the download. With `clean` it reads from upstream only: the retry after a digest
+    /// mismatch.
     pub fn start(&mut self, now: Duration, clean: bool) -> Vec<DownloadAction> {
         self.core.now = now;
         if clean {
@@ -535,8 +538,8 @@ impl DownloadState {
         }
     }
 
-    /// A node that reads all pieces upstream opens no availability stream, which would only announce its own pieces back.
-    /// A window needs them to learn how far its neighbours are.
+    /// A node that reads all pieces upstream opens no availability stream, which would only
+    /// announce its own pieces back. A window needs them to learn how far its neighbours are.
     fn follow_new_parents(&mut self) {
         let is_needed =
             |_: &mut _| self.core.window.is_some() || !self.upstream.has_whole_lease(&self.core);
@@ -729,7 +732,8 @@ impl DownloadState {
         }
     }
 
-    /// A holder may still have the hashes of a seed that has evicted the content, so each is heard before untrusted ones are used.
+    /// A holder may still have the hashes of a seed that has evicted the content, so each is heard
+    /// before untrusted ones are used.
     fn find_hashes(&mut self) {
         self.exchange.watch_first_parents(&mut self.core);
         self.exchange.request_hashes(&mut self.core);
@@ -738,8 +742,9 @@ impl DownloadState {
         }
     }
 
-    /// The short wait needs all parents to have announced pieces. Otherwise a malicious peer would be believed before the seed
-    /// has its first byte from upstream. A reader that waits for a hanging registry stays in contact, so a stall ends the wait too.
+    /// The short wait needs all parents to have announced pieces. Otherwise a malicious peer would
+    /// be believed before the seed has its first byte from upstream. A reader that waits for a
+    /// hanging registry stays in contact, so a stall ends the wait too.
     fn are_trusted_hashes_late(&self) -> bool {
         let is_small = self.core.geometry.size() <= SMALL_CONTENT;
         let timeout = if is_small && self.exchange.all_parents_announced() {
@@ -790,7 +795,8 @@ impl DownloadState {
         self.exchange.close(&mut self.core);
     }
 
-    /// Starts all reads and requests that are possible now, and returns the actions of the current event.
+    /// Starts all reads and requests that are possible now, and returns the actions of the current
+    /// event.
     fn advance(&mut self) -> Vec<DownloadAction> {
         if !self.ended && self.core.held.is_full() {
             self.linger();

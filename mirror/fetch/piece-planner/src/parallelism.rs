@@ -1,9 +1,10 @@
 //! Finds the number of connections on which a node reads from one upstream host. Pure.
 //!
-//! Object stores limit each connection, so several are faster. Where the link is the limit, they only cost requests and
-//! deliver bytes out of order. So more connections are tried for a moment, and kept if the throughput rises with them:
-//! first twice as many, and after a success five times as many. All downloads from the host share the measurement and the
-//! result, since each alone would gain at the cost of the others.
+//! Object stores limit each connection, so several are faster. Where the link is the limit, they
+//! only cost requests and deliver bytes out of order. So more connections are tried for a moment,
+//! and kept if the throughput rises with them: first twice as many, and after a success five times
+//! as many. All downloads from the host share the measurement and the result, since each alone
+//! would gain at the cost of the others.
 //!
 //! ```text
 //! steady --(a probe is due)--> opening --(the new requests are answered)--> probing
@@ -24,9 +25,11 @@ const SHORT_SAMPLE: Duration = Duration::from_millis(200);
 const MIN_SAMPLE_BYTES: f64 = (192 << 10) as f64;
 /// A probe fails only after a measurement of this length, since a busy CPU spoils a short one.
 const LONG_SAMPLE: Duration = Duration::from_millis(700);
-/// A short measurement shows a full link if the throughput has changed by less than this share. A busy CPU would rarely cause that.
+/// A short measurement shows a full link if the throughput has changed by less than this share. A
+/// busy CPU would rarely cause that.
 const UNCHANGED: f64 = 0.15;
-/// Connections are given up after this many slow samples of that length in a row. A disk can hold up all reads for a second.
+/// Connections are given up after this many slow samples of that length in a row. A disk can hold
+/// up all reads for a second.
 const SLOW_SAMPLES: u32 = 3;
 /// How long a probe waits for its requests to be answered. Connection slots may be lacking.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +41,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(5 * 60);
 const PAUSE_SECONDS: [u64; 4] = [0, 3, 12, 30];
 /// Each new connection must add this share of an earlier one's throughput for the search to go on.
 const KEEPS_STEP: f64 = 0.65;
-/// Where each connection is known to be limited, the probe that fills the link must add this share to the throughput.
+/// Where each connection is known to be limited, the probe that fills the link must add this share
+/// to the throughput.
 const LAST_GAIN: f64 = 0.2;
 /// A smaller rise of the throughput, or of the connections, may be chance.
 const CLEAR_RISE: f64 = 1.4;
@@ -46,7 +50,8 @@ const CLEAR_RISE: f64 = 1.4;
 const MANY_TIMES: usize = 4;
 /// Connections are kept with this margin above what the throughput needs.
 const MARGIN: f64 = 1.25;
-/// No probe divides a link into shares below this many bytes per second, which would come close to stalls.
+/// No probe divides a link into shares below this many bytes per second, which would come close to
+/// stalls.
 const MIN_CONNECTION_RATE: f64 = (24 << 10) as f64;
 
 /// One download's share of the connections.
@@ -168,7 +173,8 @@ impl PeakRates {
         }
     }
 
-    /// Raises a sample to nearly what its connections have lately achieved. Otherwise the end of a lull would pass for a gain.
+    /// Raises a sample to nearly what its connections have lately achieved. Otherwise the end of a
+    /// lull would pass for a gain.
     fn raise(self, sample: Throughput) -> Throughput {
         let achieved = self.total.min(self.of_each * sample.reads);
         Throughput {
@@ -283,7 +289,8 @@ impl ReadParallelism {
         self.sample = RunningSample::AwaitingBytes;
     }
 
-    /// The throughput so far and the time that it was measured for, once that is enough for a short sample.
+    /// The throughput so far and the time that it was measured for, once that is enough for a short
+    /// sample.
     fn measure(&mut self, received: u64) -> Option<(Throughput, Duration)> {
         match &mut self.sample {
             RunningSample::AwaitingBytes => {

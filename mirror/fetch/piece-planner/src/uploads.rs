@@ -17,16 +17,18 @@
 //! - The piece is chosen when a slot becomes free, not when it is requested.
 //! - The queue is short and first come, first served. A long queue holds requests that other
 //!   parents could serve; refusing all requests without a queue leaves the uplink idle in between.
-//!   Urgent requests come before all others, and those that no client waits for after them: see [`background`].
+//!   Urgent requests come before all others, and those that no client waits for after them: see
+//!   [`background`].
 //! - A *source*, where pieces enter the swarm, sends each piece once before it sends any twice: see
 //!   [`spread`]. If the source's uplink is the bottleneck, each second copy delays the whole swarm.
 //!
-//! A child with a *window* can fetch only some pieces ahead, so it needs short delays more than a busy uplink. No piece is reserved
-//! for or against it, the pieces that were sent least often go first, and few such uploads share the uplink at a time.
+//! A child with a *window* can fetch only some pieces ahead, so it needs short delays more than a
+//! busy uplink. No piece is reserved for or against it, the pieces that were sent least often go
+//! first, and few such uploads share the uplink at a time.
 //!
-//! For other children, only sources prefer the rarest piece. That would gain 0.02 times the limit where upstream is
-//! the bottleneck, and starve children that lack common pieces (1,000 simulated nodes, starts over
-//! 3 s: p99 1.34).
+//! For other children, only sources prefer the rarest piece. That would gain 0.02 times the limit
+//! where upstream is the bottleneck, and starve children that lack common pieces (1,000 simulated
+//! nodes, starts over 3 s: p99 1.34).
 
 mod background;
 mod batches;
@@ -46,27 +48,28 @@ pub use event::{Holding, UploadAction, UploadChildId, UploadEvent, Withheld};
 use pace::UploadPace;
 use spread::{ChosenRun, PieceSpread, RoundRobin};
 
-/// Requests that may wait in addition to one for each slot. Slots and these together are as many as a child has in
-/// progress in all. With less room, chance decides which child is served; with more, the queue holds requests that other
-/// parents could serve.
+/// Requests that may wait in addition to one for each slot. Slots and these together are as many as
+/// a child has in progress in all. With less room, chance decides which child is served; with more,
+/// the queue holds requests that other parents could serve.
 const EXTRA_QUEUE_LENGTH: usize = 24;
 /// Queued requests of one child for one content: the second is ready when the first is served.
 const WAITING_PER_CHILD: usize = 2;
 /// A request that has waited this long is answered "busy", well before the child's own timeout.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A background request that has waited this long is treated like the others, and a source serves a request
-/// after this time even if it has sent the piece before, see [`MAX_DEFERRAL_TURNS`].
+/// A background request that has waited this long is treated like the others, and a source serves a
+/// request after this time even if it has sent the piece before, see [`MAX_DEFERRAL_TURNS`].
 const MAX_DEFERRAL: Duration = Duration::from_secs(1);
-/// On slow links, a source sends a piece again only to a request that has waited for this many turns: twice
-/// the length of the queue. All requests wait long there, and serving them in turn would send everything
-/// twice before each piece was sent once.
+/// On slow links, a source sends a piece again only to a request that has waited for this many
+/// turns: twice the length of the queue. All requests wait long there, and serving them in turn
+/// would send everything twice before each piece was sent once.
 const MAX_DEFERRAL_TURNS: u32 = 24;
 /// With fewer uploads than this in progress, the uplink may be idle. Then a source also sends
 /// pieces that it has sent before, and pieces reserved for another child: an idle uplink costs the
 /// swarm more than a second copy. With three seeds and one node, a source that sends nothing twice
 /// while new pieces arrive takes a seventh longer; with one seed it gains nothing.
 const MIN_ACTIVE_UPLOADS: usize = 2;
-/// An upload to a window delays the next ones only this long, so that slow and stalled children hold up no others.
+/// An upload to a window delays the next ones only this long, so that slow and stalled children
+/// hold up no others.
 const WINDOW_TURN: Duration = Duration::from_millis(200);
 /// Pieces of one request that are considered.
 const MAX_WANTED: usize = 64;
@@ -211,8 +214,8 @@ impl Uploads {
         Some(due.fold(first, Duration::min))
     }
 
-    /// The pieces that `child` must not be offered yet: another child is getting them and will pass them on, or their
-    /// batch is incomplete. `None` if there are none.
+    /// The pieces that `child` must not be offered yet: another child is getting them and will pass
+    /// them on, or their batch is incomplete. `None` if there are none.
     pub fn withheld(&self, now: Duration, task: &TaskId, child: UploadChildId) -> Option<Withheld> {
         self.tasks.get(task)?.withheld(now, child)
     }
@@ -264,7 +267,8 @@ impl Uploads {
         })
     }
 
-    /// Drops the request that would be served last, if its rank comes after `rank`, which a client must wait for.
+    /// Drops the request that would be served last, if its rank comes after `rank`, which a client
+    /// must wait for.
     fn drop_request_after(&mut self, rank: UploadRank) -> Option<QueuedRequest> {
         let later = self
             .waiting
@@ -393,7 +397,8 @@ impl Uploads {
             && self.sending.values().all(|run| run.child == child)
     }
 
-    /// When a further upload to a window can start, unless one ends before; `None` if it can start now.
+    /// When a further upload to a window can start, unless one ends before; `None` if it can start
+    /// now.
     fn end_of_window_turn(&self, now: Duration) -> Option<Duration> {
         let to_windows = self.sending.values().filter(|run| run.is_window);
         let ends = to_windows
@@ -406,8 +411,8 @@ impl Uploads {
         self.sending.len() < MIN_ACTIVE_UPLOADS
     }
 
-    /// First come, first served within a rank. A source sends a second copy only while its uplink is idle, or if the
-    /// copy is urgent or for a window.
+    /// First come, first served within a rank. A source sends a second copy only while its uplink
+    /// is idle, or if the copy is urgent or for a window.
     fn best_request(&self, now: Duration, ignore_reservations: bool) -> Option<(usize, ChosenRun)> {
         // A child that reads slowly must not occupy all slots.
         let per_child = (self.pace.slots() / 2).max(2) as usize;

@@ -1,8 +1,9 @@
 //! Divides a node's memory among its windows. Pure.
 //!
-//! Windows get equal shares, and what a short one does not need goes to the others. A window gives up memory as its client
-//! reads on, so a stalled client keeps what it has. That is why windows grow only within a part of the memory: the rest lets
-//! new windows begin at their shortest length. Beyond that, layers wait.
+//! Windows get equal shares, and what a short one does not need goes to the others. A window gives
+//! up memory as its client reads on, so a stalled client keeps what it has. That is why windows
+//! grow only within a part of the memory: the rest lets new windows begin at their shortest length.
+//! Beyond that, layers wait.
 //!
 //! A window has at least two pieces. Windows grow within 40 MiB, and layers wait beyond 52 MiB.
 
@@ -69,8 +70,8 @@ pub struct WindowShares {
 }
 
 impl WindowShares {
-    /// Returns the window's length from now on. A new window that gets 0 must ask again later. `free` is the memory that
-    /// the node's other transfers leave.
+    /// Returns the window's length from now on. A new window that gets 0 must ask again later.
+    /// `free` is the memory that the node's other transfers leave.
     pub fn claim(&mut self, window: u64, claim: WindowClaim, free: u64) -> u32 {
         let wanted = claim.bytes(claim.wanted);
         let (_, had) = self.windows.insert(window, (wanted, 0)).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Response bodies. A body is counted in metrics, watched for stalls, checked for its length, and holds its connection
-//! slot until it ends.
+//! Response bodies. A body is counted in metrics, watched for stalls, checked for its length, and
+//! holds its connection slot until it ends.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use super::limit::UpstreamSlotPermit;
 /// A body as callers get it. After an error nothing follows.
 pub type ByteStream = BoxStream<'static, Result<Bytes, UpstreamError>>;
 
-/// Stall detection measures the time spent waiting for bytes in windows of this length. It is also the idle timeout.
+/// Stall detection measures the time spent waiting for bytes in windows of this length. It is also
+/// the idle timeout.
 const WINDOW: Duration = Duration::from_secs(20);
 /// Fewer bytes in a window (16 KiB/s) are a stall: the rest is fetched better elsewhere.
 const MIN_BYTES_PER_WINDOW: u64 = 20 * (16 << 10);
@@ -27,8 +28,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait for the end of the body after all expected bytes have arrived.
 const END_OF_BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Detects stalls. Only time spent waiting for upstream counts, so a slow reader on our side is never mistaken for a
-/// slow upstream.
+/// Detects stalls. Only time spent waiting for upstream counts, so a slow reader on our side is
+/// never mistaken for a slow upstream.
 #[derive(Debug, Default)]
 struct BodyStallDetector {
     waited: Duration,
@@ -171,8 +172,8 @@ impl UpstreamBody {
         Ok(whole.freeze())
     }
 
-    /// Converts to a stream that is throttled by `bandwidth`; `to_error` converts its errors. The connection slot is
-    /// released when the stream ends or fails.
+    /// Converts to a stream that is throttled by `bandwidth`; `to_error` converts its errors. The
+    /// connection slot is released when the stream ends or fails.
     pub(super) fn into_stream(
         self,
         bandwidth: &Bandwidth,

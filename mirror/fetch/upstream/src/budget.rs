@@ -1,7 +1,7 @@
 //! What one request of a client may cost: its deadline, and its attempts at a failing registry.
 //!
-//! The budget goes wherever work is done for the request, so the retries of an owner, of this node and of the client's own
-//! account cannot multiply.
+//! The budget goes wherever work is done for the request, so the retries of an owner, of this node
+//! and of the client's own account cannot multiply.
 
 mod attempts;
 
@@ -37,7 +37,8 @@ impl RequestBudget {
         }
     }
 
-    /// The time by which the client gets a response. Requests to the registry go on after it, for the next client.
+    /// The time by which the client gets a response. Requests to the registry go on after it, for
+    /// the next client.
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
@@ -60,7 +61,8 @@ impl RequestBudget {
         self.attempts().charge_owner(share, cause);
     }
 
-    /// Begins another round of requests after a pause. Returns whether it is the last; `None` if the attempts allow no more.
+    /// Begins another round of requests after a pause. Returns whether it is the last; `None` if
+    /// the attempts allow no more.
     pub fn next_round(&self) -> Option<bool> {
         self.attempts().next_round()
     }

@@ -1,7 +1,9 @@
-//! Reads open repositories at the registry's caches (`mirrors`), each with the operator's login for its own host.
+//! Reads open repositories at the registry's caches (`mirrors`), each with the operator's login for
+//! its own host.
 //!
-//! Grants and downloads of private content know an account only by its `Authorization` header, and each cache has another header.
-//! So one random value stands for all these logins. A request with that value goes only to caches, and the value is never sent.
+//! Grants and downloads of private content know an account only by its `Authorization` header, and
+//! each cache has another header. So one random value stands for all these logins. A request with
+//! that value goes only to caches, and the value is never sent.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
@@ -35,7 +37,8 @@ pub enum CacheTurn {
 }
 
 impl Upstream {
-    /// The header that stands for the caches' logins; `None` unless the repository is open, and a cache has a login for it.
+    /// The header that stands for the caches' logins; `None` unless the repository is open, and a
+    /// cache has a login for it.
     pub async fn cache_logins(
         &self,
         repository: &RepositoryName,
@@ -65,7 +68,8 @@ impl RegistryRequest {
 }
 
 impl RegistryClient {
-    /// The response of the first cache that has the content, or else a 404: a cache's failure says nothing about the registry.
+    /// The response of the first cache that has the content, or else a 404: a cache's failure says
+    /// nothing about the registry.
     pub(crate) async fn send_with_cache_logins(&self, request: RegistryRequest) -> RegistryResult {
         let request = request.by_node(Access::Configured);
         let mut caches = Vec::from_iter(self.mirrors.iter().enumerate());
@@ -74,7 +78,8 @@ impl RegistryClient {
             if !cache.has_login(&request.repository).await {
                 continue;
             }
-            // Tags come here after the registry, and a download after the cache has offered the blob.
+            // Tags come here after the registry, and a download after the cache has offered the
+            // blob.
             let precedes_registry =
                 cache.is_preferred() && !request.is_for_tag() && request.download.is_none();
             let at_cache = RegistryRequest {

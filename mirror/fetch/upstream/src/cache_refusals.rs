@@ -1,7 +1,9 @@
-//! Reports the registry caches (`mirrors`) that refuse this node. Pulls then go to the registry and succeed, so nothing else shows it.
+//! Reports the registry caches (`mirrors`) that refuse this node. Pulls then go to the registry and
+//! succeed, so nothing else shows it.
 //!
-//! A cache without a login refuses private images all day. So a refusal counts only if the request had the cache's login, or if the
-//! registry then served it to an anonymous client. It is reported until the cache serves a request.
+//! A cache without a login refuses private images all day. So a refusal counts only if the request
+//! had the cache's login, or if the registry then served it to an anonymous client. It is reported
+//! until the cache serves a request.
 
 use std::time::Duration;
 

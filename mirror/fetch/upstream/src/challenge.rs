@@ -1,6 +1,7 @@
 //! Parses the authentication challenges in `WWW-Authenticate`. Pure.
 //!
-//! Parsing is as lenient as in container clients: registries omit commas and quotes, and send non-ASCII characters.
+//! Parsing is as lenient as in container clients: registries omit commas and quotes, and send
+//! non-ASCII characters.
 
 use std::iter::Peekable;
 use std::str::Chars;
@@ -27,7 +28,8 @@ pub(super) struct TokenService {
     pub(super) url: Url,
     pub(super) service: Option<String>,
     pub(super) scope: Option<String>,
-    /// Whether it is known to belong to the registry. Any other service never gets the operator's credentials.
+    /// Whether it is known to belong to the registry. Any other service never gets the operator's
+    /// credentials.
     pub(super) is_own: bool,
 }
 
@@ -39,7 +41,8 @@ struct RawChallenge {
 }
 
 impl Challenge {
-    /// Picks the challenge to answer: the registry's own token service, else Basic, else a foreign token service.
+    /// Picks the challenge to answer: the registry's own token service, else Basic, else a foreign
+    /// token service.
     pub(super) fn of(
         origin: &RegistryOrigin,
         headers: &HeaderMap,
@@ -55,7 +58,8 @@ impl Challenge {
         best.transpose()
     }
 
-    /// The token service of a host that the registry redirected to. It gets only anonymous requests.
+    /// The token service of a host that the registry redirected to. It gets only anonymous
+    /// requests.
     pub(super) fn of_guest(origin: &RegistryOrigin, headers: &HeaderMap) -> Option<TokenService> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter();
         let mut challenges =
@@ -89,7 +93,8 @@ impl Challenge {
             .any(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer"))
     }
 
-    /// Checks that a client may see this header: every token service in it must belong to the registry, or pass `check_foreign`.
+    /// Checks that a client may see this header: every token service in it must belong to the
+    /// registry, or pass `check_foreign`.
     pub(super) fn vet(
         origin: &RegistryOrigin,
         value: &HeaderValue,

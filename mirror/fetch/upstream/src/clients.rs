@@ -1,5 +1,5 @@
-//! The HTTP clients of one registry, or of those that a pattern covers: which certificates they trust and
-//! show, whether a proxy is used.
+//! The HTTP clients of one registry, or of those that a pattern covers: which certificates they
+//! trust and show, whether a proxy is used.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -27,7 +27,8 @@ const MAX_HEADERS_LENGTH: u32 = 1 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// The sets of a runtime's authorities for which one pool keeps clients.
 const MAX_TRUST_SETS: usize = 16;
-/// After a certificate error, CA certificates are read again unless they are newer than this. They have over 1 MiB.
+/// After a certificate error, CA certificates are read again unless they are newer than this. They
+/// have over 1 MiB.
 pub(super) const RELOAD_AFTER: Duration = Duration::from_secs(1);
 const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 
@@ -35,8 +36,8 @@ const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 #[derive(Debug, Clone)]
 pub(super) struct Clients {
     home: HostClients,
-    /// For other hosts. It sends no client certificate, and trusts the system's authorities besides the configured
-    /// ones. Same as `home` if neither is configured.
+    /// For other hosts. It sends no client certificate, and trusts the system's authorities besides
+    /// the configured ones. Same as `home` if neither is configured.
     other_hosts: HostClients,
     /// When they read their CA certificates.
     built_at: Instant,
@@ -123,8 +124,8 @@ impl GuardedConnectionPool {
         self.state.dialer.proxy(url).is_some()
     }
 
-    /// Builds the clients on first use: each has its own copy of the system's certificates (over 1 MiB), and most known
-    /// registries are never contacted.
+    /// Builds the clients on first use: each has its own copy of the system's certificates (over 1
+    /// MiB), and most known registries are never contacted.
     pub(super) fn clients(&self) -> Result<Clients, UpstreamFault> {
         self.clients_with(HttpVersions::Any)
     }
@@ -148,8 +149,9 @@ impl GuardedConnectionPool {
         Ok(clients)
     }
 
-    /// Sends a request with a `client` of this pool. The node's CAs may have changed, and a stale answer must not hide that. So after a
-    /// certificate error the request is repeated with a new client.
+    /// Sends a request with a `client` of this pool. The node's CAs may have changed, and a stale
+    /// answer must not hide that. So after a certificate error the request is repeated with a new
+    /// client.
     pub(super) async fn execute<Sending: Future<Output = reqwest::Result<Response>>>(
         &self,
         client: impl Fn() -> Result<DialingClient, UpstreamFault>,
@@ -179,7 +181,8 @@ impl GuardedConnectionPool {
 }
 
 impl Clients {
-    /// As in containerd, the authorities `of_runtime` add to the system's, also for token services and storage.
+    /// As in containerd, the authorities `of_runtime` add to the system's, also for token services
+    /// and storage.
     fn new(
         state: &ConnectionPoolState,
         of_runtime: Option<&str>,

@@ -1,11 +1,13 @@
-//! Opens the connections to registries and to the servers of files. The name look-up, TCP and TLS each have a timeout
-//! of their own, and the addresses of a host do not divide it.
+//! Opens the connections to registries and to the servers of files. The name look-up, TCP and TLS
+//! each have a timeout of their own, and the addresses of a host do not divide it.
 //!
-//! The HTTP library tries one address after another, and does not tell how far it has come. So when a connection is
-//! late, plain TCP connections probe all addresses at once:
+//! The HTTP library tries one address after another, and does not tell how far it has come. So when
+//! a connection is late, plain TCP connections probe all addresses at once:
 //!
-//! - If none answers, the host is unreachable. The request fails early, so that another node can try.
-//! - If another address answers first, the request starts again there, and later connections begin there too.
+//! - If none answers, the host is unreachable. The request fails early, so that another node can
+//!   try.
+//! - If another address answers first, the request starts again there, and later connections begin
+//!   there too.
 //! - Otherwise the link or the handshake is slow, and the connection goes on.
 
 use std::io;
@@ -37,14 +39,16 @@ const PROBE_AFTER: Duration = Duration::from_millis(500);
 const MAX_PREFERRED: u64 = 1000;
 const PREFERRED_FOR: Duration = Duration::from_secs(10 * 60);
 
-// The library gives its connector and its resolver no means to know the request. Both run within the request's future.
+// The library gives its connector and its resolver no means to know the request. Both run within
+// the request's future.
 tokio::task_local! {
     static ATTEMPT: ConnectAttempt;
     /// The addresses for the resolver to return, already checked and in order.
     static ADDRESSES: Vec<SocketAddr>;
 }
 
-/// Set when a request has opened a connection, with TLS and a proxy's tunnel. A pooled connection does not set it.
+/// Set when a request has opened a connection, with TLS and a proxy's tunnel. A pooled connection
+/// does not set it.
 pub(super) type ConnectSignal = Arc<SetOnce<()>>;
 
 /// How the connections of one or several HTTP clients are opened.

@@ -1,12 +1,14 @@
-//! Whether this node can connect to the hosts of one registry: its own, its token service and its storage.
+//! Whether this node can connect to the hosts of one registry: its own, its token service and its
+//! storage.
 //!
-//! A runtime may have a proxy or an authority that the mirror lacks, and it asks the mirror again for each layer. So when the
-//! name look-up, the connection or TLS has failed after a wait, the host is *cut off*: a request waits only a few times as long
-//! as the host's answers usually took. A probe goes on in its place, and any response ends the mark. Slow responses and HTTP
-//! statuses cut no host off.
+//! A runtime may have a proxy or an authority that the mirror lacks, and it asks the mirror again
+//! for each layer. So when the name look-up, the connection or TLS has failed after a wait, the
+//! host is *cut off*: a request waits only a few times as long as the host's answers usually took.
+//! A probe goes on in its place, and any response ends the mark. Slow responses and HTTP statuses
+//! cut no host off.
 //!
-//! A host that has never answered may be behind a firewall. Its requests fail at once, unless held content would then be
-//! served. The refusal that a client gets names the cause.
+//! A host that has never answered may be behind a firewall. Its requests fail at once, unless held
+//! content would then be served. The refusal that a client gets names the cause.
 
 mod failure;
 mod problems;
@@ -159,8 +161,9 @@ impl HostContact {
         })
     }
 
-    /// Fails if the host is not worth a wait. Otherwise returns a future, which has a fault if the request should give up.
-    /// A download never gives up on a host that has answered before, since its pull has begun.
+    /// Fails if the host is not worth a wait. Otherwise returns a future, which has a fault if the
+    /// request should give up. A download never gives up on a host that has answered before, since
+    /// its pull has begun.
     pub(super) fn admit(
         self: &Arc<Self>,
         request: Option<&RegistryRequest>,
@@ -201,13 +204,15 @@ impl HostContact {
         self.state.lock().answered_at() >= Some(since)
     }
 
-    /// The fault for a request that was sent at `since`, if a connection has failed later and the host has not answered.
+    /// The fault for a request that was sent at `since`, if a connection has failed later and the
+    /// host has not answered.
     pub(super) fn fault_since(&self, since: Instant) -> Option<UpstreamFault> {
         let attempt = self.state.lock().failure_since(since)?;
         Some(UpstreamFault::Connect(self.failure_of(attempt)))
     }
 
-    /// Records a probe whose time has run out. A host that hangs is not cut off, since it accepts connections.
+    /// Records a probe whose time has run out. A host that hangs is not cut off, since it accepts
+    /// connections.
     pub(super) fn timed_out(self: &Arc<Self>, began_at: Instant, has_connected: bool) {
         if has_connected {
             return self.state.lock().forget_failure();
@@ -221,7 +226,8 @@ impl HostContact {
         self.keep_probing();
     }
 
-    /// Records the fault of a request that has got no response, and returns the fault for its caller.
+    /// Records the fault of a request that has got no response, and returns the fault for its
+    /// caller.
     pub(super) fn failed(
         self: &Arc<Self>,
         began_at: Instant,

@@ -1,4 +1,5 @@
-//! Reads manifests and blobs through the [service](crate::tower_stack), and gives the responses their types.
+//! Reads manifests and blobs through the [service](crate::tower_stack), and gives the responses
+//! their types.
 
 use std::fmt;
 use std::ops::Range;
@@ -114,8 +115,8 @@ impl Upstream {
         manifest.map_err(|fault| self.inner.to_error(fault))
     }
 
-    /// Sends the registry the `GET` of an anonymous client, after a `HEAD` was refused. Some registries refuse only `HEAD`,
-    /// and only the response to a `GET` has a reason.
+    /// Sends the registry the `GET` of an anonymous client, after a `HEAD` was refused. Some
+    /// registries refuse only `HEAD`, and only the response to a `GET` has a reason.
     pub async fn manifest_or_refusal(
         &self,
         repository: &RepositoryName,
@@ -137,8 +138,8 @@ impl Upstream {
         Err(self.inner.to_error(fault))
     }
 
-    /// The manifest of a tag at the first cache that has it, also if that cache cannot reach the registry. A `url` may be a
-    /// cache too.
+    /// The manifest of a tag at the first cache that has it, also if that cache cannot reach the
+    /// registry. A `url` may be a cache too.
     pub async fn stale_manifest(
         &self,
         repository: &RepositoryName,
@@ -286,7 +287,8 @@ impl RegistryRequest {
         )
     }
 
-    /// With `is_plain`, a download asks the registry's own host for the whole blob, and only its storage for the range.
+    /// With `is_plain`, a download asks the registry's own host for the whole blob, and only its
+    /// storage for the range.
     pub fn plain(self, is_plain: bool) -> Self {
         Self {
             is_range_for_storage: is_plain,
@@ -294,7 +296,8 @@ impl RegistryRequest {
         }
     }
 
-    /// Marks a range that the download can do without. It is not repeated at a gateway that is full.
+    /// Marks a range that the download can do without. It is not repeated at a gateway that is
+    /// full.
     pub fn further_range(self) -> Self {
         Self {
             is_further_range: true,
@@ -303,7 +306,8 @@ impl RegistryRequest {
     }
 }
 
-/// Caches name a miss in `Cache-Status` (RFC 9211), in `X-Cache` and its many variants, or by an `Age` of zero.
+/// Caches name a miss in `Cache-Status` (RFC 9211), in `X-Cache` and its many variants, or by an
+/// `Age` of zero.
 fn is_cache_miss(headers: &HeaderMap) -> bool {
     headers.iter().any(|(name, value)| {
         let value = value.to_str().unwrap_or_default().to_ascii_lowercase();

@@ -1,10 +1,12 @@
-//! The operator's credentials for one registry: a login from the manager, a user name with a password file, a Docker
-//! `config.json`, a credential helper, or this process's identity in a cloud. Files and helpers are consulted on every
-//! use, so a change takes effect with the next token.
+//! The operator's credentials for one registry: a login from the manager, a user name with a
+//! password file, a Docker `config.json`, a credential helper, or this process's identity in a
+//! cloud. Files and helpers are consulted on every use, so a change takes effect with the next
+//! token.
 //!
-//! In `config.json` the closest entry wins: `host/path`, `host`, then `*.host`. A helper gets five seconds. A registry
-//! cache gets only the entry for its own host, and so does a `url` with a path or that of a built-in registry. Any other
-//! `url` falls back to the entry for `name`. `username` always goes to `url`.
+//! In `config.json` the closest entry wins: `host/path`, `host`, then `*.host`. A helper gets five
+//! seconds. A registry cache gets only the entry for its own host, and so does a `url` with a path
+//! or that of a built-in registry. Any other `url` falls back to the entry for `name`. `username`
+//! always goes to `url`.
 
 mod cloud;
 mod config;
@@ -55,7 +57,8 @@ pub(super) struct Keyring {
     file: Option<PathBuf>,
     helper: Option<String>,
     cloud: Option<CloudIdentity>,
-    /// The names under which a `config.json` may list the registry, the host that is contacted first.
+    /// The names under which a `config.json` may list the registry, the host that is contacted
+    /// first.
     hosts: Vec<String>,
     /// The server name that is passed to credential helpers.
     server: String,
@@ -150,7 +153,8 @@ impl Keyring {
         }
     }
 
-    /// Runs `docker-credential-<name> get`. A helper without credentials exits with a failure status.
+    /// Runs `docker-credential-<name> get`. A helper without credentials exits with a failure
+    /// status.
     async fn ask(&self, name: &str) -> Result<Option<RegistryCredential>, UpstreamFault> {
         let limit = if self.is_of_user {
             USER_HELPER_TIMEOUT
@@ -166,7 +170,8 @@ impl Keyring {
     }
 }
 
-/// The user name and password for a repository in Docker's `config.json`, or from the helper that it names.
+/// The user name and password for a repository in Docker's `config.json`, or from the helper that
+/// it names.
 ///
 /// # Errors
 /// The file or the helper cannot be used, or has a token instead.
@@ -200,8 +205,8 @@ fn read_config(path: &Path) -> Result<DockerConfig, UpstreamFault> {
     DockerConfig::parse(text.as_bytes()).map_err(UpstreamFault::CredentialsJson)
 }
 
-/// Why the `credentials_file` or the `cloud_identity` of an entry gives no login. It stops no start: the file is read
-/// again for each login, and public content needs none.
+/// Why the `credentials_file` or the `cloud_identity` of an entry gives no login. It stops no
+/// start: the file is read again for each login, and public content needs none.
 pub fn credentials_warning(upstream: &UpstreamSettings) -> Option<String> {
     let name = &upstream.name;
     let setup = UpstreamSetup::from(upstream);
@@ -252,8 +257,8 @@ fn hosts(settings: &UpstreamSettings, origin: &RegistryOrigin) -> (Vec<String>, 
     (hosts, server)
 }
 
-/// Whether `url` says where the registry itself is. It names a cache instead if it is one of the `mirrors`, if it has a
-/// path, or if the registry's own address is built in.
+/// Whether `url` says where the registry itself is. It names a cache instead if it is one of the
+/// `mirrors`, if it has a path, or if the registry's own address is built in.
 fn is_address_of_name(settings: &UpstreamSettings, origin: &RegistryOrigin) -> bool {
     !settings.mirrors.contains(&settings.url)
         && origin.is_whole(&origin.ping())

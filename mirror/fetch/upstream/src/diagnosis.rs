@@ -1,7 +1,8 @@
 //! Describes and checks the registries for `darner doctor` and `darner setup`.
 //!
-//! A check has the registry's current settings, address guard and authorities, but tokens, counts and health of its own. So
-//! it tries the credentials anew, and a failed check of a registry that no pull needs does not degrade the node.
+//! A check has the registry's current settings, address guard and authorities, but tokens, counts
+//! and health of its own. So it tries the credentials anew, and a failed check of a registry that
+//! no pull needs does not degrade the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +99,8 @@ impl Upstreams {
         all
     }
 
-    /// Asks the image's registry for a program of this machine; `None` if the mirror does not serve that registry.
+    /// Asks the image's registry for a program of this machine; `None` if the mirror does not serve
+    /// that registry.
     pub async fn check(&self, image: &ImageName, access: Access) -> Option<RegistryCheck> {
         let name = &image.repository.registry;
         self.admit_local(name);

@@ -1,15 +1,17 @@
-//! Decides which addresses may be dialled (SSRF protection). A registry on the internet must not be able to point us,
-//! by a redirect or by DNS, at addresses that only this machine or this network can reach.
+//! Decides which addresses may be dialled (SSRF protection). A registry on the internet must not be
+//! able to point us, by a redirect or by DNS, at addresses that only this machine or this network
+//! can reach.
 //!
-//! The upstream itself may be at any address that the operator configures. Other hosts must be in the same zone as the
-//! upstream, or in a more public one. If the upstream's name has both public and private addresses, as is common in
-//! company networks, private hosts are allowed. Loopback is allowed only if the name has never resolved to a public or
-//! private address. Link-local addresses are dialled only if they are configured literally. Names are resolved and
-//! checked here, and exactly those addresses are dialled, which prevents DNS rebinding. A proxy resolves names itself,
-//! so with a proxy only literal addresses are checked.
+//! The upstream itself may be at any address that the operator configures. Other hosts must be in
+//! the same zone as the upstream, or in a more public one. If the upstream's name has both public
+//! and private addresses, as is common in company networks, private hosts are allowed. Loopback is
+//! allowed only if the name has never resolved to a public or private address. Link-local addresses
+//! are dialled only if they are configured literally. Names are resolved and checked here, and
+//! exactly those addresses are dialled, which prevents DNS rebinding. A proxy resolves names
+//! itself, so with a proxy only literal addresses are checked.
 //!
-//! The clouds' registries and their storage have private addresses at private endpoints, each independently of the
-//! other. So for such a registry the hosts of both may be private.
+//! The clouds' registries and their storage have private addresses at private endpoints, each
+//! independently of the other. So for such a registry the hosts of both may be private.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -28,14 +30,16 @@ use super::origin::RegistryOrigin;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Zone {
     Public,
-    /// RFC 1918, RFC 2544, RFC 4193, RFC 6598, site-local addresses, and 240.0.0.0/4, which clusters and meshes use.
+    /// RFC 1918, RFC 2544, RFC 4193, RFC 6598, site-local addresses, and 240.0.0.0/4, which
+    /// clusters and meshes use.
     Private,
     Loopback,
     /// Link-local, the clouds' metadata services, multicast, reserved.
     Special,
 }
 
-/// Metadata and identity services outside the link-local range: of AWS, EKS, Google, Azure and Alibaba.
+/// Metadata and identity services outside the link-local range: of AWS, EKS, Google, Azure and
+/// Alibaba.
 const METADATA_SERVICES: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
@@ -61,10 +65,12 @@ struct DialPolicy {
     is_cloud: bool,
     /// Proxies are the operator's choice too.
     proxies: Vec<String>,
-    /// The most restricted zone that redirects may lead to; `None` until the upstream's name is resolved.
+    /// The most restricted zone that redirects may lead to; `None` until the upstream's name is
+    /// resolved.
     reach: Mutex<Option<Zone>>,
     lookups: NameLookups,
-    /// For registries, which the container runtime resolves on the node. `None` for other upstreams, and for those in the cluster.
+    /// For registries, which the container runtime resolves on the node. `None` for other
+    /// upstreams, and for those in the cluster.
     node_lookups: Option<NameLookups>,
 }
 
@@ -97,12 +103,14 @@ impl DialGuard {
         Self::of(None, false, Some(reach), Some(NameLookups::of_node()))
     }
 
-    /// As [`DialGuard::within`], for the URLs of files. Their clients are pods, which use the cluster's DNS.
+    /// As [`DialGuard::within`], for the URLs of files. Their clients are pods, which use the
+    /// cluster's DNS.
     pub(super) fn for_files(reach: Zone) -> Self {
         Self::of(None, false, Some(reach), None)
     }
 
-    /// A guard for all registries of the clouds. Once one of them is private, other private hosts are allowed too.
+    /// A guard for all registries of the clouds. Once one of them is private, other private hosts
+    /// are allowed too.
     pub(super) fn of_clouds() -> Self {
         Self::of(None, true, Some(Zone::Public), Some(NameLookups::of_node()))
     }
@@ -147,7 +155,8 @@ impl DialGuard {
         self.0.reach.lock()
     }
 
-    /// The addresses of `name` that may be dialled. The error is the look-up's, or [`AddressRefused`].
+    /// The addresses of `name` that may be dialled. The error is the look-up's, or
+    /// [`AddressRefused`].
     pub(super) async fn look_up(&self, name: &str, port: u16) -> Result<Vec<SocketAddr>, BoxError> {
         let is_proxy = self.0.proxies.iter().any(|proxy| proxy == name);
         let lookups = match &self.0.node_lookups {
@@ -212,8 +221,9 @@ impl DialGuard {
     }
 }
 
-/// The allowed zone after the upstream's name resolved to `found`. The name's DNS server can return loopback at any
-/// time, so loopback is allowed only if the name has never resolved to a public or private address.
+/// The allowed zone after the upstream's name resolved to `found`. The name's DNS server can return
+/// loopback at any time, so loopback is allowed only if the name has never resolved to a public or
+/// private address.
 fn updated_reach(before: Option<Zone>, found: &[SocketAddr]) -> Option<Zone> {
     let zones = || found.iter().map(|address| zone(address.ip()));
     let elsewhere = zones().filter(|zone| *zone <= Zone::Private).max();
@@ -281,9 +291,10 @@ fn zone_v6(address: Ipv6Addr) -> Zone {
     }
 }
 
-/// A site chooses the length of its prefix below 64:ff9b:1::/48 (RFC 8215), and with it the place of the IPv4 address
-/// (RFC 6052, section 2.2). The shortest prefix that leaves only zeros after that address is the likely one. A
-/// translator with a shorter prefix would ignore the rest, so the host that it would reach must be allowed too.
+/// A site chooses the length of its prefix below 64:ff9b:1::/48 (RFC 8215), and with it the place
+/// of the IPv4 address (RFC 6052, section 2.2). The shortest prefix that leaves only zeros after
+/// that address is the likely one. A translator with a shorter prefix would ignore the rest, so the
+/// host that it would reach must be allowed too.
 fn zone_behind_local_nat64(octets: [u8; 16]) -> Zone {
     /// For prefixes of 48, 56, 64 and 96 bits.
     const PLACES: [[usize; 4]; 4] = [

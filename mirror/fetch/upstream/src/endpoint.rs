@@ -77,7 +77,8 @@ impl Endpoint {
         self.demotion.lock().is_over(Instant::now()) && !self.transport.failures.hosts.is_cut_off()
     }
 
-    /// Whether the operator has a login for this host. One that cannot be read counts, so that its error is reported.
+    /// Whether the operator has a login for this host. One that cannot be read counts, so that its
+    /// error is reported.
     pub(super) async fn has_login(&self, repository: &RepositoryName) -> bool {
         let name = self.transport.origin.repository(repository);
         self.tokens.has_login(&self.transport, &name).await
@@ -92,8 +93,8 @@ impl Endpoint {
         self.demotion.lock().failed(Instant::now(), DEMOTED_FOR);
     }
 
-    /// Records the warnings on a manifest that this node reads. Fails for a tag that is marked as stale, unless the request
-    /// accepts that.
+    /// Records the warnings on a manifest that this node reads. Fails for a tag that is marked as
+    /// stale, unless the request accepts that.
     pub(super) async fn note_warnings(
         &self,
         request: &RegistryRequest,

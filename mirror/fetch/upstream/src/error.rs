@@ -228,8 +228,8 @@ impl UpstreamFault {
         }
     }
 
-    /// Whether to fall back to `GET` after `HEAD` failed with this. Not after a 401, since both need credentials. Some
-    /// servers and proxies close the connection on a `HEAD`.
+    /// Whether to fall back to `GET` after `HEAD` failed with this. Not after a 401, since both
+    /// need credentials. Some servers and proxies close the connection on a `HEAD`.
     pub(super) fn should_try_get(&self) -> bool {
         match self {
             Self::Ended(..) => true,
@@ -240,8 +240,8 @@ impl UpstreamFault {
         }
     }
 
-    /// Whether to fall back to the whole blob after a request for `range` failed with this. Not after a transient
-    /// server error in the middle of a blob: that would restart the download.
+    /// Whether to fall back to the whole blob after a request for `range` failed with this. Not
+    /// after a transient server error in the middle of a blob: that would restart the download.
     pub(super) fn should_try_whole_blob(&self, range: &Range<u64>) -> bool {
         match self {
             Self::InvalidResponse(_) => true,
@@ -346,7 +346,8 @@ impl UpstreamFault {
         }
     }
 
-    /// Whether the registry has not answered, as when the way to it is cut. A refused connection is an answer.
+    /// Whether the registry has not answered, as when the way to it is cut. A refused connection is
+    /// an answer.
     fn is_silence(&self) -> bool {
         match self {
             Self::Stalled { .. } => true,
@@ -450,7 +451,8 @@ pub(super) fn is_failure(status: StatusCode) -> bool {
         || status == StatusCode::REQUEST_TIMEOUT
 }
 
-/// Whether a response with this status says that the caller cannot have the content. Other failures are outages.
+/// Whether a response with this status says that the caller cannot have the content. Other failures
+/// are outages.
 pub(super) fn is_verdict(status: StatusCode) -> bool {
     matches!(
         kind_of_status(status),
@@ -476,7 +478,8 @@ fn kind_of_status(status: StatusCode) -> UpstreamErrorKind {
 }
 
 impl UpstreamError {
-    /// Whether this node cannot get its configured credentials, so that the registry is not at fault.
+    /// Whether this node cannot get its configured credentials, so that the registry is not at
+    /// fault.
     pub fn is_of_own_credentials(&self) -> bool {
         self.fault.is_of_own_credentials()
     }
@@ -530,7 +533,8 @@ impl UpstreamError {
         self.fault.is_about_credentials()
     }
 
-    /// Whether the registry demands credentials, or its token service refuses the caller. Both hold for a whole repository.
+    /// Whether the registry demands credentials, or its token service refuses the caller. Both hold
+    /// for a whole repository.
     pub fn demands_login(&self) -> bool {
         match &self.fault {
             UpstreamFault::Token(fault) => fault.is_refusal(),

@@ -7,7 +7,8 @@
 //! | a 404 for `/v2/` | the host | each 404 for a list or a download is [checked](crate::tower_stack::gateway) |
 //! | a 429 with `Retry-After` | the repository, method and account | no request for that time, a minute at most |
 //!
-//! Any other status is not remembered. The Hugging Face Hub counts as one repository, and may name five minutes.
+//! Any other status is not remembered. The Hugging Face Hub counts as one repository, and may name
+//! five minutes.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +28,8 @@ use crate::quota::RateLimitQuota;
 
 /// Caps `Retry-After`.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(60);
-/// The same for the hub. Its quotas have fixed windows of this length, in which each further call fails.
+/// The same for the hub. Its quotas have fixed windows of this length, in which each further call
+/// fails.
 pub(super) const MAX_HUB_WAIT: Duration = Duration::from_secs(300);
 /// How long a silence is remembered after the last request without a response.
 const SILENCE_TTL: Duration = Duration::from_secs(60);
@@ -49,8 +51,8 @@ enum RepositoryMark {
     Limited(RateLimitClass),
 }
 
-/// A class of requests that registries rate limit separately. Docker Hub counts only manifest `GET`s: per account, or
-/// per address for anonymous requests.
+/// A class of requests that registries rate limit separately. Docker Hub counts only manifest
+/// `GET`s: per account, or per address for anonymous requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct RateLimitClass {
     pub(super) kind: UpstreamRequestKind,
@@ -158,7 +160,8 @@ impl EndpointFailures {
     }
 }
 
-/// `Retry-After` in seconds or as a date. A date counts from the response's own, because the registry's clock may differ.
+/// `Retry-After` in seconds or as a date. A date counts from the response's own, because the
+/// registry's clock may differ.
 pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = |name| headers.get(name)?.to_str().ok();
     if let Ok(seconds) = text(RETRY_AFTER)?.parse() {

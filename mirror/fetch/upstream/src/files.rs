@@ -1,9 +1,9 @@
 //! The guarded client for hosts that are not registries: file downloads and proxied requests.
 //!
-//! The operator's [`super::routes`] decide which hosts may be contacted. A host without a route is allowed only on
-//! ports 80 and 443, and only at public addresses. Redirects are followed manually, and each is checked like the first
-//! request. A file is read with a precondition on its version. The response's version is checked too, because some
-//! servers ignore preconditions.
+//! The operator's [`super::routes`] decide which hosts may be contacted. A host without a route is
+//! allowed only on ports 80 and 443, and only at public addresses. Redirects are followed manually,
+//! and each is checked like the first request. A file is read with a precondition on its version.
+//! The response's version is checked too, because some servers ignore preconditions.
 
 mod callers;
 mod client;
@@ -45,8 +45,8 @@ use super::validate::blob_range;
 use super::{BlobBody, timeouts, version};
 use client::RouteClient;
 
-/// Timeout for the headers of the final response, redirects included. Some servers generate a file on request, and
-/// clients without the mirror would wait for it.
+/// Timeout for the headers of the final response, redirects included. Some servers generate a file
+/// on request, and clients without the mirror would wait for it.
 pub const FILE_HEADERS_TIMEOUT: Duration = Duration::from_secs(300);
 /// Concurrent requests to all hosts together.
 const MAX_EXCHANGES: usize = 64;
@@ -177,8 +177,8 @@ impl Files {
         self.inner().routes.canonical(url)
     }
 
-    /// Checks a location that another node sent for `task`: it must match the task, and this node's routes must allow
-    /// sharing it.
+    /// Checks a location that another node sent for `task`: it must match the task, and this node's
+    /// routes must allow sharing it.
     pub fn vet(&self, task: &Digest, size: u64, located: &FileLocation) -> bool {
         let Ok(url) = Url::parse(&located.url) else {
             return false;
@@ -355,8 +355,8 @@ impl RoutedFileClients {
         }
     }
 
-    /// Sends `HEAD`, unless the URL is signed for one method. Falls back to a `GET` of one byte if the host refuses it,
-    /// closes the connection, or sends no size.
+    /// Sends `HEAD`, unless the URL is signed for one method. Falls back to a `GET` of one byte if
+    /// the host refuses it, closes the connection, or sends no size.
     async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, UpstreamFault> {
         let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(None)).await;
         let _permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
@@ -480,7 +480,8 @@ impl RoutedFileClients {
         Ok(answer)
     }
 
-    /// Sends a request, and follows redirects if `follows`. `is_large` is set for the body of a large file.
+    /// Sends a request, and follows redirects if `follows`. `is_large` is set for the body of a
+    /// large file.
     async fn reach(
         &self,
         method: &Method,
@@ -537,7 +538,8 @@ impl RoutedFileClients {
         let route = self.client(request.url());
         let client = HttpVersions::for_request(request.url(), is_large)
             .client(|versions| route.get(versions).cloned())?;
-        // A server may close an idle connection just as a request arrives. Safe methods can be retried.
+        // A server may close an idle connection just as a request arrives. Safe methods can be
+        // retried.
         let again = request.try_clone().filter(|_| method.is_safe());
         let mut answer = client.execute(request).await;
         if let (Err(error), Some(again)) = (&answer, again)
@@ -555,7 +557,8 @@ impl RoutedFileClients {
     }
 }
 
-/// The signatures of S3 and of Google's storage cover the request's method, so these refuse `HEAD` for a download's URL.
+/// The signatures of S3 and of Google's storage cover the request's method, so these refuse `HEAD`
+/// for a download's URL.
 fn is_signed_for_one_method(url: &Url) -> bool {
     url.query_pairs()
         .any(|(name, _)| name == "X-Amz-Signature" || name == "X-Goog-Signature")

@@ -1,4 +1,5 @@
-//! Forwards a client's request to upstream with the client's own credentials, and filters the response headers.
+//! Forwards a client's request to upstream with the client's own credentials, and filters the
+//! response headers.
 
 use http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, LINK, LOCATION, RETRY_AFTER,
@@ -47,7 +48,8 @@ impl std::fmt::Debug for ForwardedResponse {
 }
 
 impl Upstream {
-    /// Sends a client's request. 429 and 5xx become errors, so that clients do not retry against an overloaded registry.
+    /// Sends a client's request. 429 and 5xx become errors, so that clients do not retry against an
+    /// overloaded registry.
     pub async fn forward(
         &self,
         request: RegistryRequest,

@@ -1,5 +1,6 @@
-//! Decompresses JSON documents that arrive gzipped although we did not ask for that. Caches in front of registries
-//! replay responses to other clients. Container clients always accept gzip, so they never notice.
+//! Decompresses JSON documents that arrive gzipped although we did not ask for that. Caches in
+//! front of registries replay responses to other clients. Container clients always accept gzip, so
+//! they never notice.
 
 use std::io::Read as _;
 
@@ -8,7 +9,8 @@ use flate2::read::MultiGzDecoder;
 
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-/// The decompressed document; `None` if it exceeds `limit` bytes. Input that is not valid gzip is returned unchanged.
+/// The decompressed document; `None` if it exceeds `limit` bytes. Input that is not valid gzip is
+/// returned unchanged.
 pub fn unpacked(document: Bytes, limit: usize) -> Option<Bytes> {
     if !document.starts_with(&MAGIC) {
         return Some(document);

@@ -1,7 +1,9 @@
-//! A registry's health: whether it is down for everyone, which lets a node serve more than after one failed request.
+//! A registry's health: whether it is down for everyone, which lets a node serve more than after
+//! one failed request.
 //!
-//! A client must not be able to cause that verdict, so only a probe gives it. A probe has no credentials and no part of a client's
-//! request. It takes no slot, shares no connection, and uses no memory of failures.
+//! A client must not be able to cause that verdict, so only a probe gives it. A probe has no
+//! credentials and no part of a client's request. It takes no slot, shares no connection, and uses
+//! no memory of failures.
 //!
 //! | module | its job |
 //! |---|---|
@@ -47,15 +49,18 @@ pub use verdict::{DownCause, FailingCause, PrivateOpening, RegistryHealth};
 /// A server that has just refused a request responds at once.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A gateway rejects at once, while the requests that it has let pass take their time. A failed probe waits this long for them.
+/// A gateway rejects at once, while the requests that it has let pass take their time. A failed
+/// probe waits this long for them.
 const PENDING_WAIT: Duration = Duration::from_secs(1);
-/// An outage may begin right after a response. So a contradicted probe is repeated, if that response stops counting by this time.
+/// An outage may begin right after a response. So a contradicted probe is repeated, if that
+/// response stops counting by this time.
 const REPEATED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Where a probe finds manifests that exist.
 pub trait ManifestKnowledge: fmt::Debug + Send + Sync {
     fn of_node(&self, registry: &RegistryName) -> Vec<KnownManifest>;
-    /// With `may_hang`, a request for one of them may take its whole timeout, so slower holders get less time.
+    /// With `may_hang`, a request for one of them may take its whole timeout, so slower holders get
+    /// less time.
     fn of_holders<'a>(
         &'a self,
         registry: &'a RegistryName,
@@ -236,7 +241,8 @@ impl Endpoint {
                 Some(until) if until < first_at + REPEATED_WITHIN => sleep_until(until).await,
                 Some(_) => return RegistryHealth::Failing(FailingCause::Intermittent),
                 None => {
-                    // The requests that hang may go on for minutes, which operators should not have to wait for.
+                    // The requests that hang may go on for minutes, which operators should not have
+                    // to wait for.
                     if cause == DownCause::Silence {
                         transport
                             .counts
@@ -275,13 +281,15 @@ impl Upstream {
         self.inner.registry.probe().await
     }
 
-    /// The verdict on `/v2/` alone, which is enough to doubt a 403 or a 404. It opens nothing: no other request is weighed
-    /// against it. Caches, the hub, and a registry without a response in two seconds count as healthy.
+    /// The verdict on `/v2/` alone, which is enough to doubt a 403 or a 404. It opens nothing: no
+    /// other request is weighed against it. Caches, the hub, and a registry without a response in
+    /// two seconds count as healthy.
     pub async fn probe_entry(&self) -> RegistryHealth {
         self.inner.registry.probe_entry().await
     }
 
-    /// Starts a probe without waiting for it. If it fails, this node's next requests are not retried.
+    /// Starts a probe without waiting for it. If it fails, this node's next requests are not
+    /// retried.
     pub fn start_probe(&self) {
         self.inner.registry.step(Instant::now());
     }
@@ -302,7 +310,8 @@ impl Upstreams {
         self.factory.health.knowledge.get_or_init(|| knowledge);
     }
 
-    /// Keeps the registries that have answered in `file`. If there is none yet, those of `recorded` count. Blocks.
+    /// Keeps the registries that have answered in `file`. If there is none yet, those of `recorded`
+    /// count. Blocks.
     pub fn keep_answers_in(
         &self,
         file: PathBuf,

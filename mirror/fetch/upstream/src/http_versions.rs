@@ -1,7 +1,8 @@
 //! Gives each range of a large blob a TCP connection of its own.
 //!
-//! With HTTP/2 all requests to a host share one connection, and with it the limit that an object store sets for each. So large
-//! blobs are read with HTTP/1.1. All other requests keep HTTP/2, which saves them a handshake.
+//! With HTTP/2 all requests to a host share one connection, and with it the limit that an object
+//! store sets for each. So large blobs are read with HTTP/1.1. All other requests keep HTTP/2,
+//! which saves them a handshake.
 
 use http::StatusCode;
 use reqwest::{ClientBuilder, Response};
@@ -56,7 +57,8 @@ impl HttpVersions {
     }
 }
 
-/// Whether the server may lack HTTP/1.1. Such servers end the handshake, hang up, send frames of HTTP/2, or say so.
+/// Whether the server may lack HTTP/1.1. Such servers end the handshake, hang up, send frames of
+/// HTTP/2, or say so.
 pub(super) fn may_need_http2(answer: &reqwest::Result<Response>) -> bool {
     match answer {
         Ok(response) => matches!(

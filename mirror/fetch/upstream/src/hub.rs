@@ -1,16 +1,17 @@
 //! Adapts the Hugging Face Hub to the registry API.
 //!
-//! [`Hub::execute`] intercepts outgoing requests. It translates distribution API requests into the hub's API, and the
-//! responses back. So the rules for registries apply to the hub too: access control, which node reads upstream, what is
-//! served during an outage, and backoff after a 429.
+//! [`Hub::execute`] intercepts outgoing requests. It translates distribution API requests into the
+//! hub's API, and the responses back. So the rules for registries apply to the hub too: access
+//! control, which node reads upstream, what is served during an outage, and backoff after a 429.
 //!
 //! ```text
 //! /v2/                                  --> /api/whoami-v2
 //! /v2/<repository>/manifests/<any>      --> /api/models/team/model/revision/main, and of a commit also .../tree/...
 //! /v2/<repository>/blobs/<digest>       --> /team/model/resolve/<commit>/<path>, redirects included
 //! ```
-//! Which repository stands for which revision is defined in [`darner_proto::hub`]. A manifest is made of the hub's own
-//! responses, see [`listing`]. [`revisions`] checks access, and [`trees`] reads the lists of files.
+//! Which repository stands for which revision is defined in [`darner_proto::hub`]. A manifest is
+//! made of the hub's own responses, see [`listing`]. [`revisions`] checks access, and [`trees`]
+//! reads the lists of files.
 
 pub mod api_waits;
 pub mod listing;
@@ -114,8 +115,8 @@ impl Upstream {
         Url::parse(&format!("{}{rest}", hub.base)).ok()
     }
 
-    /// Records the path of a public file. Reading it then costs no call of the API, also if the manifest came from the
-    /// store or from another node.
+    /// Records the path of a public file. Reading it then costs no call of the API, also if the
+    /// manifest came from the store or from another node.
     pub async fn learn_public_path(&self, commit: &Revision, digest: Digest, path: &str) {
         for endpoint in self.inner.mirrors.iter().chain([&self.inner.registry]) {
             if let Some(hub) = &endpoint.transport.hub {
@@ -154,14 +155,15 @@ impl Hub {
         })
     }
 
-    /// Sends a request to the hub. One that is not of the distribution API, such as where a redirect leads, goes out as
-    /// it is.
+    /// Sends a request to the hub. One that is not of the distribution API, such as where a
+    /// redirect leads, goes out as it is.
     pub(super) async fn execute(
         &self,
         client: &DialingClient,
         mut request: Request,
     ) -> Result<Response, reqwest::Error> {
-        // The operator's credentials are a name and a password; the hub takes the password for a token.
+        // The operator's credentials are a name and a password; the hub takes the password for a
+        // token.
         let authorization = request.headers().get(AUTHORIZATION);
         if let Some(token) = authorization.and_then(token) {
             request.headers_mut().insert(AUTHORIZATION, token);
@@ -249,7 +251,8 @@ impl Hub {
                 .read(caller, self.file(&revision, &path), request)
                 .await;
         }
-        // A successful `HEAD` grants access to the whole repository, but some files of a gated one are public.
+        // A successful `HEAD` grants access to the whole repository, but some files of a gated one
+        // are public.
         let limit = if is_head {
             MANIFEST_FRESH_FOR
         } else {
@@ -390,7 +393,8 @@ fn split_path(requested: &str) -> Option<(&str, &str, &str)> {
     Some((name, kind, reference))
 }
 
-/// Replaces a 401's challenge with Basic, which [`token`] converts. The hub's own challenge names no token service.
+/// Replaces a 401's challenge with Basic, which [`token`] converts. The hub's own challenge names
+/// no token service.
 fn with_basic_challenge(mut answer: Response) -> Response {
     if answer.status() == StatusCode::UNAUTHORIZED {
         let challenge = HeaderValue::from_static("Basic realm=\"a token of the hub as password\"");
@@ -399,7 +403,8 @@ fn with_basic_challenge(mut answer: Response) -> Response {
     answer
 }
 
-/// Makes a redirect absolute: the transport would resolve it against the request of the distribution API.
+/// Makes a redirect absolute: the transport would resolve it against the request of the
+/// distribution API.
 fn with_location(mut answer: Response, url: &Url) -> Response {
     if let Ok(location) = HeaderValue::try_from(url.as_str()) {
         answer.headers_mut().insert(LOCATION, location);
@@ -450,7 +455,8 @@ fn is_denial(answer: &Response) -> bool {
     )
 }
 
-/// For a response that the hub's API never sends, such as a proxy's page. It says nothing about the repository.
+/// For a response that the hub's API never sends, such as a proxy's page. It says nothing about the
+/// repository.
 fn invalid() -> HubFailure {
     made(StatusCode::BAD_GATEWAY, &[], Bytes::new()).into()
 }

@@ -1,10 +1,11 @@
 //! Which repositories the registry has challenged this node for, and how.
 //!
-//! A runtime sends credentials only after a challenge. So where there is none, all runtimes get the same answers. Where
-//! there is one, repeating it from memory saves the request that would only bring it again.
+//! A runtime sends credentials only after a challenge. So where there is none, all runtimes get the
+//! same answers. Where there is one, repeating it from memory saves the request that would only
+//! bring it again.
 //!
-//! A challenge is remembered for an hour. A success without credentials ends that early, and so does a failure of the
-//! token service.
+//! A challenge is remembered for an hour. A success without credentials ends that early, and so
+//! does a failure of the token service.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,7 +26,8 @@ use crate::endpoint::Endpoint;
 const CHALLENGE_TTL: Duration = Duration::from_secs(3600);
 const MAX_CHALLENGE_BYTES: u64 = 2 << 20;
 
-/// The `WWW-Authenticate` headers of the last 401 for a manifest that was requested without credentials, by repository.
+/// The `WWW-Authenticate` headers of the last 401 for a manifest that was requested without
+/// credentials, by repository.
 #[derive(Debug)]
 pub(super) struct KnownChallenges {
     by_repository: LazyCache<String, HeaderMap>,
@@ -82,8 +84,9 @@ impl KnownChallenges {
 }
 
 impl Endpoint {
-    /// Remembers whether the registry challenges a request for a manifest, until it names another token service.
-    /// Harbor and Gitea refuse a token with a Basic challenge, although their token service stays the same.
+    /// Remembers whether the registry challenges a request for a manifest, until it names another
+    /// token service. Harbor and Gitea refuse a token with a Basic challenge, although their token
+    /// service stays the same.
     pub(super) async fn record_challenge(
         &self,
         repository: &str,
@@ -115,7 +118,8 @@ impl Endpoint {
 }
 
 impl Upstream {
-    /// Whether the registry has challenged this node for any repository, and has no cache that is asked before it.
+    /// Whether the registry has challenged this node for any repository, and has no cache that is
+    /// asked before it.
     pub fn usually_challenges(&self) -> bool {
         let known = &self.inner.registry.challenges;
         known.has_any() && self.inner.mirrors.is_empty()
@@ -137,7 +141,8 @@ impl Upstream {
         })
     }
 
-    /// Notes that another node has needed a token for the repository. Its challenge is learnt when this node needs one too.
+    /// Notes that another node has needed a token for the repository. Its challenge is learnt when
+    /// this node needs one too.
     pub async fn expect_token_challenge(&self, repository: &RepositoryName) {
         let endpoint = &self.inner.registry;
         let (known, repository) = (
@@ -153,8 +158,8 @@ impl Upstream {
         }
     }
 
-    /// The registry's last 401 for the repository, with those of its challenges that a client may follow. The flag says whether it
-    /// has demanded a token.
+    /// The registry's last 401 for the repository, with those of its challenges that a client may
+    /// follow. The flag says whether it has demanded a token.
     pub async fn last_challenge(
         &self,
         repository: &RepositoryName,
@@ -170,8 +175,9 @@ impl Upstream {
         Some((refusal, headers.values().any(Challenge::is_bearer)))
     }
 
-    /// Whether a client must go itself to the token service that these headers of a 401 name, because this node cannot connect to
-    /// it. For a service on another host that costs one anonymous token.
+    /// Whether a client must go itself to the token service that these headers of a 401 name,
+    /// because this node cannot connect to it. For a service on another host that costs one
+    /// anonymous token.
     pub async fn leaves_token_to_client(
         &self,
         repository: &RepositoryName,
@@ -196,8 +202,8 @@ impl Upstream {
         contact.is_in_doubt() && renewed.is_err_and(|fault| is_own || fault.unconnected().is_some())
     }
 
-    /// Fails if the repository's token service has an outage for anonymous clients. The caller limits the wait. The new token serves
-    /// the next look-up.
+    /// Fails if the repository's token service has an outage for anonymous clients. The caller
+    /// limits the wait. The new token serves the next look-up.
     pub async fn check_token_service(
         &self,
         repository: &RepositoryName,

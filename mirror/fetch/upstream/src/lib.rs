@@ -1,23 +1,26 @@
-//! The guarded client for upstream registries. It sends all registry requests, restricts where they may go, and
-//! validates the responses.
+//! The guarded client for upstream registries. It sends all registry requests, restricts where they
+//! may go, and validates the responses.
 //!
-//! [`Upstreams`] holds the configured registries, by name or by pattern, and optionally all [`unnamed`] ones. An
-//! [`Upstream`] is one of them. It fetches manifests and blobs anonymously or with the operator's credentials, and
-//! forwards requests with a client's credentials ([`Upstream::forward`]). [`files`] reads from other hosts.
+//! [`Upstreams`] holds the configured registries, by name or by pattern, and optionally all
+//! [`unnamed`] ones. An [`Upstream`] is one of them. It fetches manifests and blobs anonymously or
+//! with the operator's credentials, and forwards requests with a client's credentials
+//! ([`Upstream::forward`]). [`files`] reads from other hosts.
 //!
-//! Invariants: credentials go only to their own host; token services are vetted; redirects are followed manually and
-//! checked; every wait and size is bounded; errors and logs contain no secrets. Responses are validated against the
-//! request, but the task verifies blob digests and the resolver decides access.
+//! Invariants: credentials go only to their own host; token services are vetted; redirects are
+//! followed manually and checked; every wait and size is bounded; errors and logs contain no
+//! secrets. Responses are validated against the request, but the task verifies blob digests and the
+//! resolver decides access.
 //!
-//! Every request is a [`RegistryRequest`], and passes the layers of one [`tower_stack`]. [`failures`] has all that is remembered of
-//! failures, [`health`] decides whether a registry is down, and [`token`] has all tokens.
-//! A [`RequestBudget`] bounds the requests for one client.
+//! Every request is a [`RegistryRequest`], and passes the layers of one [`tower_stack`].
+//! [`failures`] has all that is remembered of failures, [`health`] decides whether a registry is
+//! down, and [`token`] has all tokens. A [`RequestBudget`] bounds the requests for one client.
 //!
-//! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states how it differs.
+//! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states
+//! how it differs.
 //!
-//! The library `oci-distribution` (now `oci-client`) provides types, and sends no request. Its version 0.18 follows any
-//! redirect and bounds no body, not even that of a blob's refusal. It also takes challenges only from `/v2/`, lacks
-//! identity tokens, and reads one page of referrers.
+//! The library `oci-distribution` (now `oci-client`) provides types, and sends no request. Its
+//! version 0.18 follows any redirect and bounds no body, not even that of a blob's refusal. It also
+//! takes challenges only from `/v2/`, lacks identity tokens, and reads one page of referrers.
 
 mod body;
 mod budget;
@@ -173,7 +176,8 @@ impl fmt::Debug for RegistryClient {
 }
 
 impl Upstreams {
-    /// Creates a client for each registry and reads their `ca_file`s. Of duplicate names, the first wins.
+    /// Creates a client for each registry and reads their `ca_file`s. Of duplicate names, the first
+    /// wins.
     pub fn new(
         settings: &[UpstreamSettings],
         metrics: &MetricsRegistry,
@@ -182,7 +186,8 @@ impl Upstreams {
         Self::beside_runtime(settings, None, metrics, shutdown)
     }
 
-    /// Like [`Upstreams::new`]. Registries without a `ca_file` also trust the runtime's `authorities`.
+    /// Like [`Upstreams::new`]. Registries without a `ca_file` also trust the runtime's
+    /// `authorities`.
     pub fn beside_runtime(
         settings: &[UpstreamSettings],
         authorities: Option<Arc<dyn RuntimeAuthorities>>,
@@ -210,7 +215,8 @@ impl Upstreams {
         })
     }
 
-    /// Adds the registries of the clouds, with the defaults of `role`. Every entry takes precedence over them.
+    /// Adds the registries of the clouds, with the defaults of `role`. Every entry takes precedence
+    /// over them.
     pub fn with_clouds(self, role: Role) -> Result<Self, UpstreamError> {
         let mut table = UpstreamTable::clone(&self.table());
         let setup = UpstreamSetup::from(&config::of_unlisted(role));
@@ -228,8 +234,8 @@ impl Upstreams {
         Ok(self)
     }
 
-    /// Replaces the registries. Those that cannot be set up are left out, and their errors are returned. Requests in
-    /// progress keep the old configuration.
+    /// Replaces the registries. Those that cannot be set up are left out, and their errors are
+    /// returned. Requests in progress keep the old configuration.
     pub fn replace(&self, setups: Vec<UpstreamSetup>) -> Vec<UpstreamError> {
         let (table, mut faults) = self.table().with(setups, &self.factory);
         faults.extend(self.files.reroute(&table.route_entries()).err());
@@ -250,7 +256,8 @@ impl Upstreams {
         &self.files
     }
 
-    /// Rewrites a URL whose host is a registry's name to the `http://` address configured for that registry.
+    /// Rewrites a URL whose host is a registry's name to the `http://` address configured for that
+    /// registry.
     pub fn own_url(&self, url: &Url) -> Option<Url> {
         let table = self.table();
         let inner = table.registries.get(&registry_name_in(url)?)?;
@@ -343,7 +350,8 @@ impl Upstream {
         &self.inner.name
     }
 
-    /// The same registry, for a caller that would answer a failure with held content. Its requests are always sent.
+    /// The same registry, for a caller that would answer a failure with held content. Its requests
+    /// are always sent.
     pub fn with_substitute(self) -> Self {
         Self {
             has_substitute: true,

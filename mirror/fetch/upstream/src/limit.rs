@@ -139,7 +139,8 @@ impl UpstreamSlots {
         self.bulk.overloaded();
     }
 
-    /// Whether a gateway has refused a download, and the running ones use the half of its connections that is left to ranges.
+    /// Whether a gateway has refused a download, and the running ones use the half of its
+    /// connections that is left to ranges.
     pub(super) fn is_gateway_share_used(&self) -> bool {
         self.bulk.is_gateway_share_used()
     }

@@ -1,7 +1,8 @@
 //! Chooses the endpoint for a list of tags or referrers.
 //!
-//! Unlike content, a list cannot be verified, and a cache may list only what it holds. So the registry comes first, and its
-//! mirrors answer when it fails or is silent. They never get a client's credentials, and their own login only in open repositories.
+//! Unlike content, a list cannot be verified, and a cache may list only what it holds. So the
+//! registry comes first, and its mirrors answer when it fails or is silent. They never get a
+//! client's credentials, and their own login only in open repositories.
 
 use std::pin::pin;
 use std::time::Duration;

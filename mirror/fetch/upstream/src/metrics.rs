@@ -1,7 +1,8 @@
 //! What is counted about upstream registries, and which of them fail.
 //!
-//! Clients choose the hosts below a pattern. Such a host gets a label of its own once it has answered as a registry, so typing
-//! errors get none. Until then, and beyond [`MAX_NAMED_HOSTS`], it counts under the pattern.
+//! Clients choose the hosts below a pattern. Such a host gets a label of its own once it has
+//! answered as a registry, so typing errors get none. Until then, and beyond [`MAX_NAMED_HOSTS`],
+//! it counts under the pattern.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -82,7 +83,8 @@ darner_service::metrics! {
 struct RegistryReport {
     /// Without the bytes, which response bodies add to their counters.
     figures: UpstreamFigures,
-    /// The Unix time from which the remaining quota is stale: the limit has reset, or its window has passed.
+    /// The Unix time from which the remaining quota is stale: the limit has reset, or its window
+    /// has passed.
     quota_expires: Option<Duration>,
     failed: FailedReads,
     /// Whether the last failed read got no connection.
@@ -98,7 +100,8 @@ pub(super) struct PerRegistryMetrics {
     /// The name in the settings, which may be a pattern.
     entry: Arc<str>,
     host: Option<Arc<str>>,
-    /// Set if the settings name the registry, or it has answered as one. Any other host may be a user's typing error.
+    /// Set if the settings name the registry, or it has answered as one. Any other host may be a
+    /// user's typing error.
     known_as: Arc<OnceLock<Arc<str>>>,
 }
 
@@ -148,7 +151,8 @@ impl UpstreamMetrics {
         }
     }
 
-    /// The registries that fail. Failed connections have [their own check](Upstreams::watch_connections).
+    /// The registries that fail. Failed connections have [their own
+    /// check](Upstreams::watch_connections).
     fn problem(&self) -> Option<String> {
         let reports = self.reports.lock();
         let texts = Vec::from_iter(reports.iter().filter_map(|(registry, report)| {
@@ -195,7 +199,8 @@ impl UpstreamMetrics {
             }
             figures.upstreams.push(upstream);
         }
-        // A host that a client has named must not displace a registry of the settings from the keep-alive.
+        // A host that a client has named must not displace a registry of the settings from the
+        // keep-alive.
         let hosts = self.named_hosts.lock();
         let place = |name: &str| hosts.iter().position(|host| **host == *name);
         figures
@@ -262,7 +267,8 @@ impl UpstreamMetrics {
 }
 
 impl Upstreams {
-    /// The check for the health of a node without a manager. A manager judges the reads of all its nodes together.
+    /// The check for the health of a node without a manager. A manager judges the reads of all its
+    /// nodes together.
     pub fn watch_reads(&self) -> impl Fn() -> Option<String> + Send + Sync + 'static {
         let metrics = self.factory.metrics.clone();
         move || metrics.problem()
@@ -287,7 +293,8 @@ impl PerRegistryMetrics {
         });
     }
 
-    /// Notes a response that shows that the registry works. Challenges, tokens and `/v2/` often come from servers in front of it.
+    /// Notes a response that shows that the registry works. Challenges, tokens and `/v2/` often
+    /// come from servers in front of it.
     pub(super) fn responded(&self, kind: UpstreamRequestKind, path: &str, status: StatusCode) {
         let is_of_content = kind != UpstreamRequestKind::Token && !path.ends_with("/v2/");
         if is_of_content && (status.is_success() || status == StatusCode::NOT_FOUND) {
@@ -312,7 +319,8 @@ impl PerRegistryMetrics {
         status: Option<StatusCode>,
     ) {
         let code = status.map(|status| status.as_u16());
-        // Any web server has redirects and missing pages. A registry may be down from this node's start.
+        // Any web server has redirects and missing pages. A registry may be down from this node's
+        // start.
         if kind != UpstreamRequestKind::File
             && matches!(code, Some(200..300 | 401 | 429 | 500..600))
         {
@@ -358,8 +366,8 @@ impl PerRegistryMetrics {
         self.metrics.errors.get_or_create(&label).inc();
     }
 
-    /// Counts a failed read from `registry`, and reports it to the manager unless a user's mistake explains it. The
-    /// manager calls the cluster degraded by these reports.
+    /// Counts a failed read from `registry`, and reports it to the manager unless a user's mistake
+    /// explains it. The manager calls the cluster degraded by these reports.
     pub(super) fn failed_read(
         &self,
         registry: &RegistryName,
@@ -395,7 +403,8 @@ impl PerRegistryMetrics {
         error
     }
 
-    /// Reports a request that has had its time. It may go on for minutes, which operators should not have to wait for.
+    /// Reports a request that has had its time. It may go on for minutes, which operators should
+    /// not have to wait for.
     pub(super) fn unanswered(&self, registry: &RegistryPattern, waited: Duration) {
         let error = UpstreamError::new(registry, UpstreamFault::TimedOut(waited));
         self.report(|report| self.add_failure(report, &error, true));
@@ -424,7 +433,8 @@ impl PerRegistryMetrics {
         failed.unwrap_or_default()
     }
 
-    /// A probe has found the registry healthy again. The downloads have failed for the same cause as the other reads.
+    /// A probe has found the registry healthy again. The downloads have failed for the same cause
+    /// as the other reads.
     pub(super) fn recovered(&self) {
         self.succeeded();
         self.downloaded();

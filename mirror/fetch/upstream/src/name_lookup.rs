@@ -1,8 +1,10 @@
-//! Looks up host names with the system's resolver, which may be slow: each name server that is down costs five seconds.
+//! Looks up host names with the system's resolver, which may be slow: each name server that is down
+//! costs five seconds.
 //!
-//! Concurrent look-ups of a name are coalesced, and go on when their callers leave. The resolver does not tell how long
-//! an answer is valid. So an answer is reused for a multiple of the time that it took: a quick resolver is asked for
-//! nearly every connection, and a slow one delays few of them.
+//! Concurrent look-ups of a name are coalesced, and go on when their callers leave. The resolver
+//! does not tell how long an answer is valid. So an answer is reused for a multiple of the time
+//! that it took: a quick resolver is asked for nearly every connection, and a slow one delays few
+//! of them.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -41,8 +43,9 @@ fn system_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
     Ok((name, 0).to_socket_addrs()?.map(|at| at.ip()).collect())
 }
 
-/// Whether a pod's resolver may take `name` for a Kubernetes Service. An operator may shorten a Service's name to `SERVICE` or
-/// `SERVICE.NAMESPACE`, and a namespace may be named like a top-level domain.
+/// Whether a pod's resolver may take `name` for a Kubernetes Service. An operator may shorten a
+/// Service's name to `SERVICE` or `SERVICE.NAMESPACE`, and a namespace may be named like a
+/// top-level domain.
 pub(super) fn may_be_service(name: &str, is_configured: bool) -> bool {
     name.split('.').skip(2).any(|label| label == "svc")
         || (is_configured && name.matches('.').count() <= 1)

@@ -1,7 +1,8 @@
 //! A registry as a command reads it, with the login of the user who runs it.
 //!
-//! The guards are those of a mirror, with two differences that follow Docker. The login goes to the token service that the
-//! registry names, also on another host. A credential helper has time to ask for a passphrase.
+//! The guards are those of a mirror, with two differences that follow Docker. The login goes to the
+//! token service that the registry names, also on another host. A credential helper has time to ask
+//! for a passphrase.
 
 use std::sync::Arc;
 

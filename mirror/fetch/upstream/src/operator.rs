@@ -1,12 +1,14 @@
-//! The one way to send the registry a request with the operator's credentials in place of a client's: for preheats and repairs, and in
-//! the repositories that the operator has opened to all clients (`open_repositories`).
+//! The one way to send the registry a request with the operator's credentials in place of a
+//! client's: for preheats and repairs, and in the repositories that the operator has opened to all
+//! clients (`open_repositories`).
 //!
-//! What such a request reads stays private content. Only this node's settings open it, so nothing on disk or on another
-//! node depends on them. The [service](crate::tower_stack) has the other use of these credentials, for public content.
-//! The registry's caches have [logins of their own](crate::cache_logins).
+//! What such a request reads stays private content. Only this node's settings open it, so nothing
+//! on disk or on another node depends on them. The [service](crate::tower_stack) has the other use
+//! of these credentials, for public content. The registry's caches have [logins of their
+//! own](crate::cache_logins).
 //!
-//! If the account is refused, a client's own credentials still count. In an outage, a node serves what it has served from
-//! an open repository for an hour, by digest and unless it restarts.
+//! If the account is refused, a client's own credentials still count. In an outage, a node serves
+//! what it has served from an open repository for an hour, by digest and unless it restarts.
 
 use std::sync::Arc;
 
@@ -33,8 +35,8 @@ impl Upstream {
         is_open(&self.inner.setup.settings, repository)
     }
 
-    /// Calls `send` with the operator's `Authorization` header, and once more if the registry has revoked a cached one.
-    /// `None` if this node has no credentials, or the registry demands none.
+    /// Calls `send` with the operator's `Authorization` header, and once more if the registry has
+    /// revoked a cached one. `None` if this node has no credentials, or the registry demands none.
     pub async fn as_operator<T, F: Future<Output = T>>(
         &self,
         repository: &RepositoryName,
@@ -125,7 +127,8 @@ impl Upstream {
         })
     }
 
-    /// Signs in if necessary, and falls back to the last header if the registry or its token service does not answer.
+    /// Signs in if necessary, and falls back to the last header if the registry or its token
+    /// service does not answer.
     fn operator_header<'a>(
         &'a self,
         repository: &'a RepositoryName,
@@ -144,7 +147,8 @@ impl Upstream {
                 Some(_) if self.status(Some(repository)).is_silent => {
                     registry.transport.failures.hosts.short_wait()
                 }
-                // The last header needs time for a request of its own. A client that waits for a held name gives a slow sign-in all of it.
+                // The last header needs time for a request of its own. A client that waits for a
+                // held name gives a slow sign-in all of it.
                 Some(_) if left < HELD_NAME => left * 2 / 5,
                 _ => left,
             };

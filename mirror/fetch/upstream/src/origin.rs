@@ -1,4 +1,5 @@
-//! An upstream registry's address, and the redirects and token services that are allowed for it. Pure.
+//! An upstream registry's address, and the redirects and token services that are allowed for it.
+//! Pure.
 
 use darner_proto::name::RepositoryName;
 use darner_proto::pattern::RegistryPattern;
@@ -28,18 +29,21 @@ pub(super) struct RegistryOrigin {
     base: Url,
     /// The path before `/v2/`.
     path_prefix: String,
-    /// The prefix of repository names, with a trailing slash. Caches that serve several registries on one host use it.
+    /// The prefix of repository names, with a trailing slash. Caches that serve several registries
+    /// on one host use it.
     project: String,
     is_docker_hub: bool,
     has_other_host: bool,
-    /// The registry's name, if the address is not its own. A cache for several registries reads it from `?ns=`.
+    /// The registry's name, if the address is not its own. A cache for several registries reads it
+    /// from `?ns=`.
     namespace: Option<String>,
     /// A token service on another host, configured by the operator.
     token_service: Option<Url>,
 }
 
 impl RegistryOrigin {
-    /// `text` is `https://host[:port][/prefix][/v2[/project]]`, or `http://` where the operator wrote that.
+    /// `text` is `https://host[:port][/prefix][/v2[/project]]`, or `http://` where the operator
+    /// wrote that.
     pub(super) fn new(name: &RegistryPattern, text: &str) -> Result<Self, UpstreamFault> {
         let base = Url::parse(text).map_err(|_| UpstreamFault::Setup("its url is not a URL"))?;
         if !matches!(base.scheme(), "http" | "https") || base.host().is_none() {
@@ -87,8 +91,8 @@ impl RegistryOrigin {
         })
     }
 
-    /// The whole name upstream knows a repository by. Docker Hub keeps `docker.io/debian`, as people and
-    /// some clients write it, under `library/debian`.
+    /// The whole name upstream knows a repository by. Docker Hub keeps `docker.io/debian`, as
+    /// people and some clients write it, under `library/debian`.
     pub(super) fn repository(&self, name: &RepositoryName) -> String {
         let (project, name) = (&self.project, name.as_str());
         if self.is_docker_hub && !name.contains('/') {
@@ -98,8 +102,8 @@ impl RegistryOrigin {
         }
     }
 
-    /// `<path_prefix>/v2/<repository>/<rest>`, of the repository's whole name; both parts are by the
-    /// specification's grammar.
+    /// `<path_prefix>/v2/<repository>/<rest>`, of the repository's whole name; both parts are by
+    /// the specification's grammar.
     pub(super) fn url(&self, repository: &str, rest: &str, query: Option<&str>) -> Url {
         let mut url = self.base.clone();
         url.set_path(&format!("{}/v2/{repository}/{rest}", self.path_prefix));
@@ -157,7 +161,8 @@ impl RegistryOrigin {
         self.path_prefix.is_empty() && self.project.is_empty()
     }
 
-    /// Rewrites `url` to the registry's host and port; `None` unless the registry has an `http://` host to itself.
+    /// Rewrites `url` to the registry's host and port; `None` unless the registry has an `http://`
+    /// host to itself.
     pub(super) fn moved(&self, url: &Url) -> Option<Url> {
         if self.base.scheme() != "http" || !self.has_host() {
             return None;
@@ -191,8 +196,9 @@ impl RegistryOrigin {
         own.map(|(_, service)| *service)
     }
 
-    /// Resolves and checks a redirect from `from`. Plain HTTP is allowed if the registry itself is at `http://`. It is
-    /// also allowed for blobs, which are verified by digest and may be on storage in the registry's own network.
+    /// Resolves and checks a redirect from `from`. Plain HTTP is allowed if the registry itself is
+    /// at `http://`. It is also allowed for blobs, which are verified by digest and may be on
+    /// storage in the registry's own network.
     pub(super) fn redirect(
         &self,
         from: &Url,
@@ -228,8 +234,8 @@ impl RegistryOrigin {
         Err(UpstreamFault::Realm(url.origin().ascii_serialization()))
     }
 
-    /// Like `token_service`, but accepts other hosts and plain HTTP. The flag is true if the service belongs to the registry; only
-    /// then does it get the operator's credentials.
+    /// Like `token_service`, but accepts other hosts and plain HTTP. The flag is true if the
+    /// service belongs to the registry; only then does it get the operator's credentials.
     pub(super) fn any_token_service(&self, realm: &str) -> Result<(Url, bool), UpstreamFault> {
         let fault = match self.token_service(realm) {
             Ok(url) => return Ok((url, true)),

@@ -1,7 +1,7 @@
 //! Reads in parts from a storage that refuses to send much at once.
 //!
-//! The CDNs of the Hugging Face Hub answer a request for a very large file with 400, and serve ranges of it. The parts
-//! are requested one after another, and the caller sees one body.
+//! The CDNs of the Hugging Face Hub answer a request for a very large file with 400, and serve
+//! ranges of it. The parts are requested one after another, and the caller sees one body.
 
 use std::ops::Range;
 
@@ -11,7 +11,8 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use super::error::UpstreamFault;
 use super::{BlobBody, UpstreamError};
 
-/// The lengths that are tried in turn. Long parts come first, because each request counts against the Hub's quota.
+/// The lengths that are tried in turn. Long parts come first, because each request counts against
+/// the Hub's quota.
 const PART_LENGTHS: [u64; 3] = [1 << 30, 64 << 20, 8 << 20];
 
 type OpenedBody = Result<BlobBody, UpstreamError>;
@@ -84,8 +85,8 @@ mod tests {
 
     use super::*;
 
-    /// Reads from a storage that sends at most `limit` bytes at once. Returns the requests that it served, and the number
-    /// of the others.
+    /// Reads from a storage that sends at most `limit` bytes at once. Returns the requests that it
+    /// served, and the number of the others.
     async fn read(
         range: Range<u64>,
         size: u64,

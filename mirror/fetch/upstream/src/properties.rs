@@ -1,6 +1,7 @@
 //! How upstreams differ. Callers ask for a property, and need not know which upstream has it.
 //!
-//! What follows from a name alone needs no [`Upstream`], since stored content may outlast the settings of its upstream.
+//! What follows from a name alone needs no [`Upstream`], since stored content may outlast the
+//! settings of its upstream.
 
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::{RegistryName, Repository};
@@ -16,10 +17,11 @@ impl Upstream {
         self.is_public() || self.is_model_hub()
     }
 
-    /// Whether a successful `HEAD` proves that the caller may read the content. Registries may check more for a `GET`.
+    /// Whether a successful `HEAD` proves that the caller may read the content. Registries may
+    /// check more for a `GET`.
     ///
-    /// The hub's manifests are made on this node, with the same checks for both methods. For a file the hub checks more
-    /// on `HEAD` than its storage does on `GET`.
+    /// The hub's manifests are made on this node, with the same checks for both methods. For a file
+    /// the hub checks more on `HEAD` than its storage does on `GET`.
     pub fn head_proves_access(&self) -> bool {
         self.is_model_hub()
     }
@@ -29,7 +31,8 @@ impl Upstream {
         self.is_model_hub()
     }
 
-    /// Whether clients fall back to the upstream itself when the mirror fails. The hub's clients know only one host.
+    /// Whether clients fall back to the upstream itself when the mirror fails. The hub's clients
+    /// know only one host.
     pub fn clients_fall_back(&self) -> bool {
         !self.is_model_hub()
     }
@@ -63,7 +66,8 @@ pub fn serves_models(registry: &RegistryName) -> bool {
 pub struct RefusalGroup(Revision);
 
 impl RefusalGroup {
-    /// What is refused along with any name in `repository`; `None` if its upstream may refuse one name alone.
+    /// What is refused along with any name in `repository`; `None` if its upstream may refuse one
+    /// name alone.
     pub fn of(repository: &Repository) -> Option<Self> {
         Revision::of_repository(repository).map(Self)
     }
@@ -73,8 +77,9 @@ impl RefusalGroup {
     }
 }
 
-/// The hub grants access to a model with all its revisions, and ignores the case of its name. It describes the branches
-/// of a gated model to any client, so the refusal of a commit says nothing about them.
+/// The hub grants access to a model with all its revisions, and ignores the case of its name. It
+/// describes the branches of a gated model to any client, so the refusal of a commit says nothing
+/// about them.
 fn is_refused_too(refused: &Revision, other: &Revision) -> bool {
     refused.kind == other.kind
         && refused.repository.eq_ignore_ascii_case(&other.repository)

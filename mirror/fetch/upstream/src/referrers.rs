@@ -1,5 +1,5 @@
-//! Reads the referrers of a manifest as if they were a tag's index. So the cluster holds the list as it holds tags: seeds
-//! confirm it, all nodes can get it, and it outlasts a restart.
+//! Reads the referrers of a manifest as if they were a tag's index. So the cluster holds the list
+//! as it holds tags: seeds confirm it, all nodes can get it, and it outlasts a restart.
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -47,7 +47,8 @@ pub fn lacks_referrers(status: StatusCode) -> bool {
 }
 
 impl Upstream {
-    /// A list that anonymous clients cannot get whole counts as missing. Any other refusal would withdraw the repository.
+    /// A list that anonymous clients cannot get whole counts as missing. Any other refusal would
+    /// withdraw the repository.
     pub(super) async fn read_referrers(
         &self,
         repository: &RepositoryName,

@@ -1,4 +1,5 @@
-//! A registry's refusal, kept so that a client can be given its status, its challenge and its reason.
+//! A registry's refusal, kept so that a client can be given its status, its challenge and its
+//! reason.
 
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt as _;
@@ -50,8 +51,9 @@ impl UpstreamRefusal {
         matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE)
     }
 
-    /// Marks the refusal as final for the `sent` credential. containerd otherwise sends the same one four more times, and
-    /// then as often to the registry. It stops at a 401 without a demand for a password, or with an error of RFC 6750.
+    /// Marks the refusal as final for the `sent` credential. containerd otherwise sends the same
+    /// one four more times, and then as often to the registry. It stops at a 401 without a demand
+    /// for a password, or with an error of RFC 6750.
     pub fn final_for(mut self, sent: &HeaderValue) -> Self {
         let is_token = Challenge::is_bearer(sent);
         self.challenges

@@ -31,7 +31,8 @@ pub const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, \
     application/vnd.docker.distribution.manifest.v2+json, \
     */*";
-/// A range up to this length is a probe or a sample of a blob, which must not queue behind downloads.
+/// A range up to this length is a probe or a sample of a blob, which must not queue behind
+/// downloads.
 const SHORT_RANGE: u64 = 32 << 10;
 
 #[derive(Debug, Clone)]
@@ -50,7 +51,8 @@ pub struct RegistryRequest {
     pub(crate) download: Option<BlobDownload>,
     /// Whether a redirect to another host, a 429 and a 5xx are responses.
     pub(crate) is_verbatim: bool,
-    /// Whether a failure would be answered with held content. Then even a host that has never answered is tried again.
+    /// Whether a failure would be answered with held content. Then even a host that has never
+    /// answered is tried again.
     pub(crate) has_substitute: bool,
     /// `None` for work that no request of a client waits for, and for downloads.
     pub(crate) budget: Option<RequestBudget>,
@@ -77,8 +79,8 @@ pub(crate) enum RequestAccount {
     Node(Access),
     /// The request's own `Authorization` header, if it has one. Challenges are passed on.
     Header,
-    /// The same, but this node has signed in for the header, and does so again if a challenge names another scope.
-    /// `None` stands for the operator's account.
+    /// The same, but this node has signed in for the header, and does so again if a challenge names
+    /// another scope. `None` stands for the operator's account.
     SignedIn(Option<RegistryAccount>),
 }
 
@@ -100,7 +102,8 @@ pub(crate) struct BlobDownload {
     pub(crate) storage: StorageUrl,
 }
 
-/// A response whose body has not been read yet. It holds a connection slot. It has no `Debug`, since its URL may be signed.
+/// A response whose body has not been read yet. It holds a connection slot. It has no `Debug`,
+/// since its URL may be signed.
 pub(crate) struct UpstreamResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -167,7 +170,8 @@ impl RegistryRequest {
         }
     }
 
-    /// Sends a client's `Authorization` header. `account` is the login from which this node has got it.
+    /// Sends a client's `Authorization` header. `account` is the login from which this node has got
+    /// it.
     pub fn authorized(
         mut self,
         header: Option<HeaderValue>,
@@ -188,7 +192,8 @@ impl RegistryRequest {
         self.by_node(Access::Anonymous)
     }
 
-    /// Asks for the registry's first response as it is, for a client that retries and follows redirects itself.
+    /// Asks for the registry's first response as it is, for a client that retries and follows
+    /// redirects itself.
     pub fn verbatim(self) -> Self {
         Self {
             is_verbatim: true,
@@ -228,8 +233,8 @@ impl RegistryRequest {
         )
     }
 
-    /// The budget that this request counts against. Blobs keep their own waits, a cache has its own fallback, and one
-    /// manifest of the hub takes many requests.
+    /// The budget that this request counts against. Blobs keep their own waits, a cache has its own
+    /// fallback, and one manifest of the hub takes many requests.
     pub(crate) fn counted_at(&self, endpoint: &Endpoint) -> Option<&RequestBudget> {
         self.budget.as_ref().filter(|_| {
             self.kind() == UpstreamRequestKind::Manifest

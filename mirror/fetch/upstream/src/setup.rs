@@ -58,8 +58,9 @@ impl UpstreamSetup {
         }
     }
 
-    /// The configuration of one of the registry's mirrors, without the registry's password, client certificate and token
-    /// service. The sources of credentials that remain are looked up by the mirror's own host.
+    /// The configuration of one of the registry's mirrors, without the registry's password, client
+    /// certificate and token service. The sources of credentials that remain are looked up by the
+    /// mirror's own host.
     pub(super) fn of_mirror(&self, url: &str) -> Self {
         Self {
             settings: UpstreamSettings {
@@ -92,7 +93,8 @@ impl Upstream {
         self.inner.setup.settings.tag_ttl
     }
 
-    /// How long a stale tag is served while the registry is unreachable, if the operator has limited that.
+    /// How long a stale tag is served while the registry is unreachable, if the operator has
+    /// limited that.
     pub fn tag_stale(&self) -> Option<Duration> {
         self.inner.setup.settings.tag_stale
     }

@@ -1,6 +1,7 @@
-//! Turns a client's or the operator's credentials into an `Authorization` header for a registry: the password itself
-//! for Basic authentication, else a token from its token service. A client's login goes to the token service that the registry
-//! names, as it would without a mirror. The operator's goes only to one that belongs to the registry ([`super::origin`]).
+//! Turns a client's or the operator's credentials into an `Authorization` header for a registry:
+//! the password itself for Basic authentication, else a token from its token service. A client's
+//! login goes to the token service that the registry names, as it would without a mirror. The
+//! operator's goes only to one that belongs to the registry ([`super::origin`]).
 
 use std::time::Duration;
 
@@ -94,8 +95,9 @@ impl RegistryAccount {
 }
 
 impl Upstream {
-    /// Signs in as a client would, with its account or anonymously, to read `repository`. Without a repository it only checks the
-    /// account. `None` if that client would send the registry no credential.
+    /// Signs in as a client would, with its account or anonymously, to read `repository`. Without a
+    /// repository it only checks the account. `None` if that client would send the registry no
+    /// credential.
     pub fn sign_in<'a>(
         &'a self,
         repository: Option<&'a RepositoryName>,
@@ -145,7 +147,8 @@ impl Upstream {
         })
     }
 
-    /// Whether a request without credentials gets a server error. A registry that still checks access sends a challenge.
+    /// Whether a request without credentials gets a server error. A registry that still checks
+    /// access sends a challenge.
     pub async fn fails_before_challenge(&self, repository: &RepositoryName) -> bool {
         let Ok(request) = any_manifest(repository) else {
             return false;
@@ -180,7 +183,8 @@ impl Upstream {
                 return named(response.status, &response.headers);
             }
         }
-        // A registry that hides repositories from anonymous clients sends its challenge only at `/v2/`.
+        // A registry that hides repositories from anonymous clients sends its challenge only at
+        // `/v2/`.
         let ping = retried(|| transport.ping(None)).await?;
         named(ping.status(), ping.headers())
     }
@@ -191,7 +195,8 @@ fn any_manifest(repository: &RepositoryName) -> Result<RegistryRequest, Upstream
     Ok(RegistryRequest::get(repository, RequestedObject::Manifest("latest".parse()?)).head())
 }
 
-/// Gives a request outside any repository the timeout and the quick retry that the service gives the others.
+/// Gives a request outside any repository the timeout and the quick retry that the service gives
+/// the others.
 async fn retried<T, F: Future<Output = Result<T, UpstreamFault>>>(
     send: impl Fn() -> F,
 ) -> Result<T, UpstreamFault> {

@@ -1,4 +1,5 @@
-//! All that callers can learn of a registry's recent failures. It may shorten a wait, and never stands in for an answer.
+//! All that callers can learn of a registry's recent failures. It may shorten a wait, and never
+//! stands in for an answer.
 
 use std::time::Duration;
 
@@ -12,20 +13,25 @@ use crate::{RegistryHealth, Upstream};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RegistryStatus {
     is_cut_off: bool,
-    /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
+    /// When the registry's own host last sent this node a response, be it a redirect or a
+    /// challenge.
     pub responded_at: Option<Instant>,
     /// The same without 404, which a gateway without a route also sends.
     pub routed_at: Option<Instant>,
-    /// When the registry last served or refused this node a manifest or a blob. Challenges and probes do not count.
+    /// When the registry last served or refused this node a manifest or a blob. Challenges and
+    /// probes do not count.
     pub served_at: Option<Instant>,
-    /// When the registry last took longer than a probe waits, and still responded in time for a client.
+    /// When the registry last took longer than a probe waits, and still responded in time for a
+    /// client.
     pub responded_late_at: Option<Instant>,
-    /// Whether the repository's last request has had no response for five seconds, or the registry's host is cut off.
+    /// Whether the repository's last request has had no response for five seconds, or the
+    /// registry's host is cut off.
     pub is_silent: bool,
     /// The rest of the longest `Retry-After` for the repository.
     pub limited_for: Duration,
     pub missing_host: Option<MissingHost>,
-    /// Whether no setting names the registry, and it has never answered this node. It may need settings.
+    /// Whether no setting names the registry, and it has never answered this node. It may need
+    /// settings.
     pub is_out_of_reach: bool,
     /// The verdict of the last [probe](Upstream::probe), however old.
     pub health: RegistryHealth,
@@ -77,7 +83,8 @@ impl Upstream {
         }
     }
 
-    /// Whether this node asks the address that a runtime would ask by default, without a proxy or a cache.
+    /// Whether this node asks the address that a runtime would ask by default, without a proxy or a
+    /// cache.
     pub fn is_asked_directly(&self) -> bool {
         let transport = &self.inner.registry.transport;
         self.inner.mirrors.is_empty()
@@ -85,8 +92,9 @@ impl Upstream {
             && !transport.pool.uses_proxy_for(&transport.origin.ping())
     }
 
-    /// Whether a failed request shows that the registry needs an entry in the settings. A node that has joined during an outage has
-    /// never reached the registry either. So unless TLS has failed, that takes a sign that it `works_for_runtime`.
+    /// Whether a failed request shows that the registry needs an entry in the settings. A node that
+    /// has joined during an outage has never reached the registry either. So unless TLS has failed,
+    /// that takes a sign that it `works_for_runtime`.
     pub fn needs_settings(&self, has_timed_out: bool, works_for_runtime: bool) -> bool {
         use ConnectCause::{ExpiredCertificate, Proxy, Refused, Silence, UnknownName};
         let status = self.status(None);

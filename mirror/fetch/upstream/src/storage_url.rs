@@ -1,10 +1,11 @@
-//! Where upstream has redirected a download's last request. Further ranges go there at once, which saves the registry a request
-//! for each, and outlasts the client's token.
+//! Where upstream has redirected a download's last request. Further ranges go there at once, which
+//! saves the registry a request for each, and outlasts the client's token.
 //!
-//! Such a URL is a credential. It stays in the memory of its download, and is neither logged nor sent to another node.
+//! Such a URL is a credential. It stays in the memory of its download, and is neither logged nor
+//! sent to another node.
 //!
-//! A client that sends only the registry's token gives the mirror no way to renew it. Its private blob is therefore read in
-//! parallel only from such a URL, and otherwise with one request.
+//! A client that sends only the registry's token gives the mirror no way to renew it. Its private
+//! blob is therefore read in parallel only from such a URL, and otherwise with one request.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use url::Url;
 
 use super::validate::{content_range, requested_range};
 
-/// URLs in a row that fail at their first reuse, before no more are kept. Some are signed for one request or one range.
+/// URLs in a row that fail at their first reuse, before no more are kept. Some are signed for one
+/// request or one range.
 const MAX_USELESS: u32 = 2;
 
 /// Clones share the URL. The default belongs to no download, and keeps none.
@@ -79,8 +81,8 @@ impl StorageUrl {
         }
     }
 
-    /// Whether the response of `target` stands: it has the range that `headers` ask for, or a rate limit. If not, the request
-    /// goes to the registry.
+    /// Whether the response of `target` stands: it has the range that `headers` ask for, or a rate
+    /// limit. If not, the request goes to the registry.
     pub(super) fn accepts(
         &self,
         target: &RedirectTarget,
@@ -100,7 +102,8 @@ impl StorageUrl {
                 true
             }
             StatusCode::TOO_MANY_REQUESTS => true,
-            // The registry may know another host. The URL stays, since it may be the only credential left.
+            // The registry may know another host. The URL stays, since it may be the only
+            // credential left.
             status if status.is_server_error() => false,
             _ => {
                 state.known.take_if(|(_, known)| known == target);

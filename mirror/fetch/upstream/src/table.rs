@@ -1,5 +1,5 @@
-//! A snapshot of the configured registries, by name and by pattern. It is replaced when the manager changes the
-//! configuration; requests in progress keep the old one.
+//! A snapshot of the configured registries, by name and by pattern. It is replaced when the manager
+//! changes the configuration; requests in progress keep the old one.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -44,8 +44,9 @@ pub(super) struct RegistryClientFactory {
 }
 
 impl UpstreamTable {
-    /// Builds a table for `setups`, and returns the errors of those that were left out. Of duplicate names, the first
-    /// wins. An unchanged registry keeps its connections, tokens and rate limits.
+    /// Builds a table for `setups`, and returns the errors of those that were left out. Of
+    /// duplicate names, the first wins. An unchanged registry keeps its connections, tokens and
+    /// rate limits.
     pub(super) fn with(
         &self,
         setups: Vec<UpstreamSetup>,
@@ -131,8 +132,8 @@ impl UpstreamTable {
         (!self.registries.contains_key(name)).then_some(found)
     }
 
-    /// The routes for the file client: first the operator's, then those to the hosts of registries and their token
-    /// services, which pass requests straight through.
+    /// The routes for the file client: first the operator's, then those to the hosts of registries
+    /// and their token services, which pass requests straight through.
     pub(super) fn route_entries(&self) -> Vec<(RouteSettings, Authorities)> {
         let given = self.routes.iter();
         let given = given.map(|route| {

@@ -1,5 +1,5 @@
-//! Timeouts and retry limits for registry requests. Callers with shorter deadlines give up on their own; the request
-//! continues, and the next caller gets its result.
+//! Timeouts and retry limits for registry requests. Callers with shorter deadlines give up on their
+//! own; the request continues, and the next caller gets its result.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub(super) struct UpstreamRetryPolicy {
 }
 
 impl UpstreamRetryPolicy {
-    /// For the last endpoint. Some caches send nothing until they have the whole layer, and clients wait for that.
+    /// For the last endpoint. Some caches send nothing until they have the whole layer, and clients
+    /// wait for that.
     pub(super) const LAST: Self = Self {
         headers: Duration::from_secs(120),
         retries: 2,
@@ -50,8 +51,8 @@ pub(super) const PROBE: Duration = Duration::from_secs(60);
 pub(super) const MANIFEST: Duration = UpstreamRetryPolicy::LAST.headers;
 /// The longest wait for a connection slot while a client waits for the response.
 pub(super) const SLOT_WAIT: Duration = Duration::from_secs(8);
-/// The longest wait for a connection slot for a download. It queues behind other downloads, which take long on a slow
-/// link.
+/// The longest wait for a connection slot for a download. It queues behind other downloads, which
+/// take long on a slow link.
 pub(super) const DOWNLOAD_SLOT_WAIT: Duration = Duration::from_secs(10 * 60);
 /// The shortest and the longest delay before a retry.
 pub(super) const RETRY_DELAYS: Pauses =

@@ -1,7 +1,8 @@
-//! The one cache of the `Authorization` headers with which this node answers a registry's challenges.
+//! The one cache of the `Authorization` headers with which this node answers a registry's
+//! challenges.
 //!
-//! If the operator's credentials are wrong or expired, that is logged once, and public images are read without them
-//! until they change.
+//! If the operator's credentials are wrong or expired, that is logged once, and public images are
+//! read without them until they change.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -24,13 +25,17 @@ use crate::transport::RegistryTransport;
 use crate::{Access, token_request};
 
 const MAX_TOKENS: u64 = 10_000;
-/// As long as a grant lasts in an outage. Grants belong to a header, and an unreachable registry issues no new one.
+/// As long as a grant lasts in an outage. Grants belong to a header, and an unreachable registry
+/// issues no new one.
 const KEPT_FOR: Duration = Duration::from_secs(60 * 60);
-/// A token this young has not expired. The time is short because a token states the access at its issue.
+/// A token this young has not expired. The time is short because a token states the access at its
+/// issue.
 const NEW_FOR: Duration = Duration::from_secs(2);
-/// How long a request waits for the token that another request fetches. That one may hang on a dead connection.
+/// How long a request waits for the token that another request fetches. That one may hang on a dead
+/// connection.
 const SHARED_FETCH_WAIT: Duration = Duration::from_secs(2);
-/// Rejected credentials are retried after this time, or when they change. More attempts could lock the account.
+/// Rejected credentials are retried after this time, or when they change. More attempts could lock
+/// the account.
 const REJECTED_RETRY_AFTER: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug)]
@@ -77,8 +82,9 @@ impl RegistryToken {
         self.was_accepted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a refusal with this challenge is final, because the next anonymous token would be no different.
-    /// A Basic challenge, with which Harbor and Gitea refuse a token, names no other token.
+    /// Whether a refusal with this challenge is final, because the next anonymous token would be no
+    /// different. A Basic challenge, with which Harbor and Gitea refuse a token, names no other
+    /// token.
     pub(super) fn is_new_for(&self, challenge: Option<&Challenge>) -> bool {
         self.access == Access::Anonymous
             && !self.was_accepted.load(Ordering::Relaxed)
@@ -202,8 +208,9 @@ impl Tokens {
         *tokens.rejected.lock() = Some((login, Instant::now()));
     }
 
-    /// Answers a challenge with a token that is issued after this call has begun. Concurrent callers share it. If that fails, the
-    /// cached token stays in use. `None` if the challenge needs credentials that are not configured.
+    /// Answers a challenge with a token that is issued after this call has begun. Concurrent
+    /// callers share it. If that fails, the cached token stays in use. `None` if the challenge
+    /// needs credentials that are not configured.
     pub(super) async fn renew(
         &self,
         transport: &RegistryTransport,
@@ -323,7 +330,8 @@ impl Tokens {
         (Instant::now() < expires_at).then_some(guest)
     }
 
-    /// Fetches an anonymous token for the `url` at another host that the registry has redirected to.
+    /// Fetches an anonymous token for the `url` at another host that the registry has redirected
+    /// to.
     pub(super) async fn fetch_guest(
         &self,
         transport: &RegistryTransport,

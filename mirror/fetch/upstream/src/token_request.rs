@@ -29,9 +29,11 @@ pub(super) const MAX_LIFE: Duration = Duration::from_secs(3600);
 /// A token is dropped up to this long before it expires, so that it does not expire in transit.
 const MAX_MARGIN: Duration = Duration::from_secs(30);
 
-/// Fetches a token, for a repository if one is given. `account` selects the rate limit; it is `None` for a client's login.
+/// Fetches a token, for a repository if one is given. `account` selects the rate limit; it is
+/// `None` for a client's login.
 ///
-/// Podman sends a password with `GET`, and containerd with `POST`. A service may know only one of them, so both are tried.
+/// Podman sends a password with `GET`, and containerd with `POST`. A service may know only one of
+/// them, so both are tried.
 pub(super) async fn fetch(
     transport: &RegistryTransport,
     repository: Option<&str>,
@@ -40,7 +42,8 @@ pub(super) async fn fetch(
     login: Option<RegistryCredential>,
 ) -> Result<SignedIn, UpstreamFault> {
     let url = &service.url;
-    // A client's login goes where the client itself would send it, but never in plain text from a registry with TLS.
+    // A client's login goes where the client itself would send it, but never in plain text from a
+    // registry with TLS.
     let is_of_client = account.is_none() || transport.setup.is_of_user;
     let takes_login = service.is_own || is_of_client && transport.origin.may_use_scheme_of(url);
     if login.is_some() && !takes_login {
@@ -78,8 +81,8 @@ pub(super) async fn fetch(
     };
     let labels = (UpstreamRequestKind::Token, account);
     let mut response = Box::pin(transport.exchange(first, labels)).await?;
-    // A 401 is not repeated, since a second wrong password could lock the account. The operator's 400 is final too: some
-    // services answer an unknown form with an anonymous token.
+    // A 401 is not repeated, since a second wrong password could lock the account. The operator's
+    // 400 is final too: some services answer an unknown form with an anonymous token.
     let status = response.status().as_u16();
     if let Some(second) =
         second.filter(|_| matches!(status, 404 | 405) || status == 400 && is_of_client)
@@ -106,8 +109,8 @@ fn parameters(service: &TokenService, repository: Option<&str>) -> Vec<(&'static
     given.collect()
 }
 
-/// Where the challenge in `refusal` sends a client without credentials. This is for commands that pull from a mirror, and so
-/// send their requests themselves.
+/// Where the challenge in `refusal` sends a client without credentials. This is for commands that
+/// pull from a mirror, and so send their requests themselves.
 pub fn anonymous_token_url(refusal: &HeaderMap, repository: Option<&str>) -> Option<Url> {
     let service = TokenService::for_anonymous(refusal)?;
     Some(

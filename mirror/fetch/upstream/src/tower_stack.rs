@@ -36,7 +36,8 @@ use crate::request::{RegistryRequest, UpstreamResponse};
 
 pub(crate) type RegistryResult = Result<UpstreamResponse, UpstreamFault>;
 
-/// The whole service, or the layers below one. Each layer is boxed, which keeps the futures small. Clones share it.
+/// The whole service, or the layers below one. Each layer is boxed, which keeps the futures small.
+/// Clones share it.
 #[derive(Clone)]
 pub(crate) struct RegistryService(
     Arc<BoxCloneSyncService<RegistryRequest, UpstreamResponse, UpstreamFault>>,

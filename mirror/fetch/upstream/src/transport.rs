@@ -1,4 +1,5 @@
-//! Sends single HTTP requests to the hosts of one registry, counts them, and records their failures.
+//! Sends single HTTP requests to the hosts of one registry, counts them, and records their
+//! failures.
 
 use std::sync::Weak;
 
@@ -119,8 +120,8 @@ impl RegistryTransport {
         }
     }
 
-    /// Sends a request for a token or a challenge. Follows redirects of a `GET`, without credentials if the host
-    /// changes.
+    /// Sends a request for a token or a challenge. Follows redirects of a `GET`, without
+    /// credentials if the host changes.
     pub(super) async fn exchange(
         &self,
         mut request: Request,
@@ -237,7 +238,8 @@ impl RegistryTransport {
                 self.counts.rate_limited_for(wait.min(MAX_WAIT));
             }
         }
-        // Clients get this refusal like any other, but it is usually about the node: nginx sends it for a missing certificate.
+        // Clients get this refusal like any other, but it is usually about the node: nginx sends it
+        // for a missing certificate.
         if response.status() == StatusCode::BAD_REQUEST && kind == UpstreamRequestKind::Manifest {
             let error = UpstreamFault::Status(response.status());
             tracing::warn!(registry = %self.registry(), %error, "upstream rejects a request of this node; check its url and client_cert_file");
@@ -282,8 +284,9 @@ impl RegistryTransport {
         }
     }
 
-    /// A late request cannot tell a slow host from a dead connection, but a probe can. Returns the request's fault if the probe
-    /// gets no connection to the host. Without one to the registry, the probe never gets as far as the other hosts.
+    /// A late request cannot tell a slow host from a dead connection, but a probe can. Returns the
+    /// request's fault if the probe gets no connection to the host. Without one to the registry,
+    /// the probe never gets as far as the other hosts.
     async fn probe_if_late(
         &self,
         contact: &HostContact,
@@ -302,12 +305,14 @@ impl RegistryTransport {
             .or_else(|| registry.fault_since(sent_at))
     }
 
-    /// Classifies a connection error. A registry that rejects the client certificate sends an alert after the handshake
-    /// and closes the connection. The request may see the close before the alert.
+    /// Classifies a connection error. A registry that rejects the client certificate sends an alert
+    /// after the handshake and closes the connection. The request may see the close before the
+    /// alert.
     fn failed(&self, error: reqwest::Error, home: bool) -> UpstreamFault {
         if !was_hung_up(&error) || !home || !self.origin.is_secure() {
             return match UpstreamFault::network(error) {
-                // No redirect was involved: the registry's own name resolved to a forbidden address.
+                // No redirect was involved: the registry's own name resolved to a forbidden
+                // address.
                 UpstreamFault::Redirect(_) if home => UpstreamFault::ForbiddenAddress,
                 fault => fault,
             };

@@ -1,4 +1,5 @@
-//! TLS verification against certificates that the operator has configured, for the mirror or for the container runtime.
+//! TLS verification against certificates that the operator has configured, for the mirror or for
+//! the container runtime.
 
 use std::fmt;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ pub(super) enum ExtraTrustRoots {
     System,
 }
 
-/// A TLS configuration that trusts the certificates in `listed` (PEM), as authorities or as server certificates.
-/// `identity` is the client certificate and its key, PEM.
+/// A TLS configuration that trusts the certificates in `listed` (PEM), as authorities or as server
+/// certificates. `identity` is the client certificate and its key, PEM.
 pub(super) fn config(
     listed: &str,
     extra_roots: ExtraTrustRoots,
@@ -57,7 +58,8 @@ pub(super) fn config(
     with_verifier(ListedCertVerifier { chains, listed }, identity)
 }
 
-/// Like [`config`], with only the system's certificates if none are listed. `None` if the system has none.
+/// Like [`config`], with only the system's certificates if none are listed. `None` if the system
+/// has none.
 pub(super) fn for_registry(
     listed: Option<&str>,
     extra_roots: ExtraTrustRoots,
@@ -98,8 +100,8 @@ fn with_verifier(
     Ok(config)
 }
 
-/// Reports a certificate as expired only if nothing else is wrong with it, since that counts as an outage. The library checks
-/// the dates before the issuer.
+/// Reports a certificate as expired only if nothing else is wrong with it, since that counts as an
+/// outage. The library checks the dates before the issuer.
 #[derive(Debug)]
 struct ExpiryLast<V>(V);
 

@@ -1,4 +1,5 @@
-//! Connects to a server outside the cluster that speaks its own TLS, through the proxy that registries are read through.
+//! Connects to a server outside the cluster that speaks its own TLS, through the proxy that
+//! registries are read through.
 
 use std::io;
 use std::net::IpAddr;
@@ -44,7 +45,8 @@ async fn connect(proxies: &Matcher, address: &str) -> io::Result<Box<dyn Outside
     };
     match tunnel(&proxy, &server).await {
         Ok(stream) => Ok(stream),
-        // Many proxies allow only port 443, and the firewall may have a rule for this server instead.
+        // Many proxies allow only port 443, and the firewall may have a rule for this server
+        // instead.
         Err(refusal) => Ok(Box::new(dial(&server).await.map_err(|_| refusal)?)),
     }
 }
@@ -64,8 +66,8 @@ async fn tunnel(proxy: &Intercept, server: &Uri) -> io::Result<Box<dyn OutsideSt
     })
 }
 
-/// The status with which the proxy answers `CONNECT` for an HTTPS server. The HTTP client hides it, although a 5xx is about the
-/// server, and a 403 about this node. The caller limits the time.
+/// The status with which the proxy answers `CONNECT` for an HTTPS server. The HTTP client hides it,
+/// although a 5xx is about the server, and a 403 about this node. The caller limits the time.
 pub(crate) async fn tunnel_status(proxies: &Matcher, server: &Uri) -> Option<StatusCode> {
     let proxy = proxies.intercept(server)?;
     let address = format!("{}:{}", server.host()?, server.port_u16().unwrap_or(443));

@@ -1,8 +1,10 @@
-//! Registries that no setting names. A client has chosen the name, so they get less trust than those of the operator.
+//! Registries that no setting names. A client has chosen the name, so they get less trust than
+//! those of the operator.
 //!
-//! They are never at a loopback, link-local or metadata address. A mirror may find them in a private network, as the runtime
-//! beside it would. A seed has another place in the network and serves the whole cluster. So it contacts a private address only
-//! for a registry that a program of its own machine has named, as with `darner up`, or that an operator's job or pin has named.
+//! They are never at a loopback, link-local or metadata address. A mirror may find them in a
+//! private network, as the runtime beside it would. A seed has another place in the network and
+//! serves the whole cluster. So it contacts a private address only for a registry that a program of
+//! its own machine has named, as with `darner up`, or that an operator's job or pin has named.
 //!
 //! Only the clients of a loopback listener may name such a registry.
 
@@ -94,8 +96,9 @@ impl Upstreams {
         self.table().registries.contains_key(name)
     }
 
-    /// Admits a registry that an operator has named until the result is dropped, and from then on if it has answered. A seed
-    /// that cannot reach it thus declines it again, and leaves it to the mirrors.
+    /// Admits a registry that an operator has named until the result is dropped, and from then on
+    /// if it has answered. A seed that cannot reach it thus declines it again, and leaves it to the
+    /// mirrors.
     #[must_use]
     pub fn admit_for_operator<'a>(&'a self, name: &'a RegistryName) -> impl Send + 'a {
         self.table().unnamed.clone().map(|unnamed| {

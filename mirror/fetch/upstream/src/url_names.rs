@@ -1,4 +1,5 @@
-//! Finds the repositories, tags and digests that a request by URL reads, so that rules about them also apply to files.
+//! Finds the repositories, tags and digests that a request by URL reads, so that rules about them
+//! also apply to files.
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
@@ -22,7 +23,8 @@ pub enum NameInUrl {
 }
 
 impl Upstreams {
-    /// The names in `url` and in the headers of its `response`; none unless the request reads content of an upstream.
+    /// The names in `url` and in the headers of its `response`; none unless the request reads
+    /// content of an upstream.
     pub fn names_in(
         &self,
         method: &Method,
@@ -34,7 +36,8 @@ impl Upstreams {
         of_image.into_iter().chain(of_model).flatten()
     }
 
-    /// Whether a redirect from `url` has names that the final response lacks, as the hub's has a file's commit and hash.
+    /// Whether a redirect from `url` has names that the final response lacks, as the hub's has a
+    /// file's commit and hash.
     pub fn has_names_in_redirect(&self, url: &Url) -> bool {
         self.revision_at(&Method::HEAD, url).is_some()
     }

@@ -1,7 +1,7 @@
 //! Validates a registry's response against the request. Pure.
 //!
-//! The status alone is not trusted: load balancers and web consoles answer any request with 200 and an HTML page.
-//! Content that matches its digest needs no further check.
+//! The status alone is not trusted: load balancers and web consoles answer any request with 200 and
+//! an HTML page. Content that matches its digest needs no further check.
 
 use std::ops::Range;
 
@@ -19,12 +19,13 @@ use super::{FetchedManifest, MAX_MANIFEST, ManifestHead};
 /// The digest of a manifest, as a registry states it.
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-/// Marks an answer that the registry could not confirm. The OCI distribution specification has clients ignore all codes but
-/// 299.
+/// Marks an answer that the registry could not confirm. The OCI distribution specification has
+/// clients ignore all codes but 299.
 pub const STALE_WARNING: &str =
     r#"299 - "the registry cannot be reached; this is its last known answer""#;
 
-/// The prefix of every manifest media type. Static file servers send other types, guessed from the tag's suffix.
+/// The prefix of every manifest media type. Static file servers send other types, guessed from the
+/// tag's suffix.
 const MANIFEST_TYPES: &str = "application/vnd.";
 /// The specification's limit.
 const MAX_WARNING: usize = 4096;
@@ -46,7 +47,8 @@ pub(super) fn warning(headers: &HeaderMap) -> Option<HeaderValue> {
     (warning.len() <= MAX_WARNING).then(|| warning.clone())
 }
 
-/// Whether a Darner says that it could not check its answer. At a known cache, 110 and 111 of RFC 7234 say so too.
+/// Whether a Darner says that it could not check its answer. At a known cache, 110 and 111 of RFC
+/// 7234 say so too.
 pub(super) fn is_stale(headers: &HeaderMap, is_cache: bool) -> bool {
     headers.get_all(WARNING).iter().any(|warning| {
         let text = warning.as_bytes();
@@ -67,8 +69,8 @@ pub(super) fn header_manifest_type(headers: &HeaderMap) -> Option<String> {
     media_type(headers).filter(|declared| declared.starts_with(MANIFEST_TYPES))
 }
 
-/// Describes a manifest from the response headers; `None` if the manifest must be fetched to identify it. The media
-/// type is empty if the headers have none.
+/// Describes a manifest from the response headers; `None` if the manifest must be fetched to
+/// identify it. The media type is empty if the headers have none.
 pub(super) fn head(reference: &Reference, headers: &HeaderMap) -> Option<ManifestHead> {
     let declared = content_digest(headers);
     let digest = match reference {
@@ -161,8 +163,8 @@ pub fn declared_media_type(manifest: &[u8]) -> Option<String> {
     ManifestShape::of(manifest)?.media_type().map(str::to_owned)
 }
 
-/// The byte range that a response delivers, for a blob of `size` bytes. The flag is `true` for exactly the range
-/// `requested`, `false` for the whole blob.
+/// The byte range that a response delivers, for a blob of `size` bytes. The flag is `true` for
+/// exactly the range `requested`, `false` for the whole blob.
 pub(super) fn blob_range(
     status: StatusCode,
     headers: &HeaderMap,
@@ -193,8 +195,8 @@ pub(super) fn requested_range(headers: &HeaderMap) -> Option<Range<u64>> {
     (!range.is_empty()).then_some(range)
 }
 
-/// Whether a success is only a page, such as a gateway's login form. It proves no access: a probe has no bytes that
-/// could be checked against the digest.
+/// Whether a success is only a page, such as a gateway's login form. It proves no access: a probe
+/// has no bytes that could be checked against the digest.
 pub fn is_web_page(status: StatusCode, headers: &HeaderMap) -> bool {
     status.is_success()
         && media_type(headers).is_some_and(|declared| declared == "text/html")

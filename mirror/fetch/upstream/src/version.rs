@@ -14,7 +14,8 @@ use super::validate::{content_length, content_range};
 /// A file that was changed less than this before the answer may change again without its date
 /// changing (RFC 9110, section 8.8.2.2).
 const SETTLED_AFTER: Duration = Duration::from_secs(1);
-/// `Vary` values that do not prevent sharing: the encoding (always identity here), CORS headers and the range.
+/// `Vary` values that do not prevent sharing: the encoding (always identity here), CORS headers and
+/// the range.
 const HARMLESS: [&str; 5] = [
     "accept-encoding",
     "origin",
@@ -23,13 +24,14 @@ const HARMLESS: [&str; 5] = [
     "range",
 ];
 
-/// The Hugging Face Hub sends `Vary: Accept` with its files, although only its pages vary. Its files are recognised by
-/// this commit header.
+/// The Hugging Face Hub sends `Vary: Accept` with its files, although only its pages vary. Its
+/// files are recognised by this commit header.
 const HUB_COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 const HUB_VARIES_BY: &str = "accept";
 
-/// Google's storage marks every object that is not public as `private`. An object has the same bytes for all readers, and
-/// the storage checks each reader's URL. It is recognised by headers or a signature with this prefix.
+/// Google's storage marks every object that is not public as `private`. An object has the same
+/// bytes for all readers, and the storage checks each reader's URL. It is recognised by headers or
+/// a signature with this prefix.
 const OF_GOOGLE: &str = "x-goog-";
 
 /// The validator that identifies the response's version: a strong `ETag`, else `Last-Modified`.

@@ -1,9 +1,10 @@
-//! The registries that match one pattern. Each is set up on first use and kept in an LRU cache. They share their
-//! connections. The clouds' registries that no entry covers are one more such set.
+//! The registries that match one pattern. Each is set up on first use and kept in an LRU cache.
+//! They share their connections. The clouds' registries that no entry covers are one more such set.
 //!
-//! Registries that are built in by name ignore patterns, and `*` alone takes no `username`, client certificate or
-//! `token_service`. A pattern matches the first element of a request's path only if that has a dot or a port, so
-//! `library/redis` stays on Docker Hub. In a path, `[fd00::5]:5000` is written `fd00-0-0-0-0-0-0-5.ipv6_5000`.
+//! Registries that are built in by name ignore patterns, and `*` alone takes no `username`, client
+//! certificate or `token_service`. A pattern matches the first element of a request's path only if
+//! that has a dot or a port, so `library/redis` stays on Docker Hub. In a path, `[fd00::5]:5000` is
+//! written `fd00-0-0-0-0-0-0-5.ipv6_5000`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ pub(super) struct Wildcard {
     /// Whether it stands for the clouds' registries, whatever the name in `setup`.
     is_built_in: bool,
     pool: GuardedConnectionPool,
-    /// For the clouds' registries, whose names may lead into a private network unless the operator forbids it.
+    /// For the clouds' registries, whose names may lead into a private network unless the operator
+    /// forbids it.
     cloud_pool: GuardedConnectionPool,
     /// The most recently used comes last.
     cached: Mutex<VecDeque<Arc<RegistryClient>>>,
@@ -125,8 +127,8 @@ impl Wildcard {
             .ok()
     }
 
-    /// The routes for direct requests to the pattern's hosts. The catch-all pattern has none: most hosts are not
-    /// registries, and its route would override how they are handled.
+    /// The routes for direct requests to the pattern's hosts. The catch-all pattern has none: most
+    /// hosts are not registries, and its route would override how they are handled.
     pub(super) fn routes(&self) -> Vec<(RouteSettings, Authorities)> {
         let names = match &self.setup.settings.name {
             _ if self.is_built_in => cloud::host_patterns().collect(),

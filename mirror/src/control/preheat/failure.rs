@@ -63,7 +63,8 @@ pub(super) enum PreheatError {
 }
 
 impl PreheatError {
-    /// Whether the container runtime may get the image nevertheless: it has credentials and a disk of its own.
+    /// Whether the container runtime may get the image nevertheless: it has credentials and a disk
+    /// of its own.
     pub(super) fn spares_runtime(&self) -> bool {
         matches!(
             self,

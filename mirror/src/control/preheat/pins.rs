@@ -18,7 +18,8 @@ impl PinnedContent {
         }
     }
 
-    /// Notes the content of an order, if that is a pin's. It replaces what the image's tag meant before.
+    /// Notes the content of an order, if that is a pin's. It replaces what the image's tag meant
+    /// before.
     pub(super) fn resolved(&mut self, order: &OrderId, digests: Vec<Digest>) {
         if let Some(images) = self.0.get_mut(&order.job) {
             images.insert(order.image, digests);

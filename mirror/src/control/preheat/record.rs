@@ -1,4 +1,5 @@
-//! Records an order for an image or model as a pull, and any order's downloads as preheated traffic.
+//! Records an order for an image or model as a pull, and any order's downloads as preheated
+//! traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use tokio::time::Instant;
 use super::failure::PreheatError;
 use super::resolve::PreheatContent;
 
-/// A seed may read for other nodes before it gets its own order. This bounds how much earlier, since a pin or a retried job
-/// may be days old.
+/// A seed may read for other nodes before it gets its own order. This bounds how much earlier,
+/// since a pin or a retried job may be days old.
 const MAX_HEAD_START: Duration = Duration::from_secs(30);
 
 pub(super) struct PreheatRecord<'a> {

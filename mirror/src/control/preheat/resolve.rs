@@ -148,7 +148,8 @@ impl Preheater {
         Ok(content)
     }
 
-    /// An image outside an index names its platform only in its config, which the store must hold by now.
+    /// An image outside an index names its platform only in its config, which the store must hold
+    /// by now.
     pub(super) fn check_platform(
         &self,
         content: &PreheatContent,
@@ -263,7 +264,8 @@ impl Preheater {
         mut blob: Descriptor,
         limit: Option<BandwidthLimit>,
     ) -> Result<Digest, PreheatError> {
-        // Upstream confirms each private blob. That is asked only now, so that the node's token is fresh.
+        // Upstream confirms each private blob. That is asked only now, so that the node's token is
+        // fresh.
         if blob.repository().is_some() && blob.is_private() {
             let target = ResolveTarget::Blob(blob.digest);
             blob = self

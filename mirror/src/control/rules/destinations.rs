@@ -3,7 +3,8 @@
 use darner_mirror_upstream::UpstreamSetup;
 use darner_proto::pattern::RegistryPattern;
 
-/// The registries whose credentials go elsewhere with the setups `after`, each with its old and its new destination.
+/// The registries whose credentials go elsewhere with the setups `after`, each with its old and its
+/// new destination.
 pub(super) fn changes<'a>(
     before: &'a [UpstreamSetup],
     after: &'a [UpstreamSetup],
@@ -19,8 +20,8 @@ pub(super) fn changes<'a>(
     changes
 }
 
-/// The URL of a registry or pattern, and its token service. Without an entry, credentials go to the host of its name:
-/// from this node, or from the client itself.
+/// The URL of a registry or pattern, and its token service. Without an entry, credentials go to the
+/// host of its name: from this node, or from the client itself.
 fn destination(setups: &[UpstreamSetup], name: &RegistryPattern) -> String {
     let all = setups.iter().map(|setup| &setup.settings);
     let single = name.single_registry();

@@ -13,7 +13,8 @@ const MIN_STARVED: usize = 3;
 pub(super) struct RecentAttempts(VecDeque<bool>);
 
 impl RecentAttempts {
-    /// An image whose layers the node has is no attempt. A starved process may give up before it has counted the layers.
+    /// An image whose layers the node has is no attempt. A starved process may give up before it
+    /// has counted the layers.
     pub(super) fn add(&mut self, counts: Option<LayerCounts>, obstacle: UnpackObstacle) {
         let is_starved = obstacle == UnpackObstacle::Cpu;
         if counts.map_or(is_starved, |it| it.unpacked + it.left > 0) {

@@ -1,7 +1,8 @@
 //! Measures how long an image waits for unpacking, and not for its download. Pure.
 //!
-//! Each moment is shared equally by the layers that are being sent to the process. A layer waits for unpacking while the process
-//! takes none of its bytes. So does the image while no layer is being sent.
+//! Each moment is shared equally by the layers that are being sent to the process. A layer waits
+//! for unpacking while the process takes none of its bytes. So does the image while no layer is
+//! being sent.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! Sends a delayed body byte by byte, because containerd cancels a pull that receives nothing for its
-//! `image_pull_progress_timeout`.
+//! Sends a delayed body byte by byte, because containerd cancels a pull that receives nothing for
+//! its `image_pull_progress_timeout`.
 //!
-//! With containerd 2.1, a frozen mirror blocks the pull until it is restarted, which its liveness probe does after two minutes.
+//! With containerd 2.1, a frozen mirror blocks the pull until it is restarted, which its liveness
+//! probe does after two minutes.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// containerd's timeout is five minutes, and was one minute in early releases of 1.7.
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
 
-/// The rest of `body` follows when `ready` completes. If the body runs out first, `ready` is dropped.
+/// The rest of `body` follows when `ready` completes. If the body runs out first, `ready` is
+/// dropped.
 pub(super) fn until(ready: impl Future + Unpin, body: Bytes) -> impl Stream<Item = Bytes> {
     let interval = (MAX_DURATION / body.len().max(1) as u32).clamp(MIN_INTERVAL, MAX_INTERVAL);
     stream::unfold((ready, body), move |(mut ready, mut body)| async move {

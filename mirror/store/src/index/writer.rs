@@ -235,7 +235,8 @@ impl IndexWriter {
             let failed = database.take();
             let _ = std::panic::catch_unwind(AssertUnwindSafe(|| drop(failed)));
         }
-        // Damage in a part that the start does not read would fail every write. The next one creates a new file.
+        // Damage in a part that the start does not read would fail every write. The next one
+        // creates a new file.
         if let Err(fault @ IndexFault::Damaged(_)) = &result
             && let Err(error) = move_aside(&self.0.path, &self.0.aside, fault)
         {

@@ -27,7 +27,8 @@ const MAX_UPLOADS: usize = 64;
 pub(crate) enum BlobRank {
     /// A registry or other nodes can send it again.
     Cached,
-    /// Of an image that the container runtime has. A runtime that discards layers has no copy, and no pull refreshes this one.
+    /// Of an image that the container runtime has. A runtime that discards layers has no copy, and
+    /// no pull refreshes this one.
     InUse,
     /// Of an image that the operator has pinned.
     Preferred,
@@ -145,7 +146,8 @@ impl Ledger {
         self.ttls().protected().map(|it| self.room_of(it)).sum()
     }
 
-    /// Whether `digest` with `size` bytes can be protected, if protected content may take `limit` bytes.
+    /// Whether `digest` with `size` bytes can be protected, if protected content may take `limit`
+    /// bytes.
     pub(crate) fn may_protect(&self, digest: &Digest, size: u64, limit: u64) -> bool {
         let more = if self.ttls().is_protected(digest) && self.size_of(digest).is_some() {
             0
@@ -161,7 +163,8 @@ impl Ledger {
         self.claims.listed.get(digest).copied()
     }
 
-    /// A file of a newly listed blob counts, since it may be the only one. Returns the blobs that are no longer listed.
+    /// A file of a newly listed blob counts, since it may be the only one. Returns the blobs that
+    /// are no longer listed.
     pub(crate) fn set_listed(&mut self, listed: ListedBlobs) -> Vec<Digest> {
         let before = std::mem::replace(&mut self.claims.listed, listed);
         let new = self

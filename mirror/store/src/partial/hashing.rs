@@ -39,8 +39,8 @@ impl RunningDigest {
 }
 
 impl PartialContent {
-    /// Waits until the digest is close behind the pieces that are held without a gap. A faster writer would fill the node's
-    /// buffers, and its pieces would then be read back.
+    /// Waits until the digest is close behind the pieces that are held without a gap. A faster
+    /// writer would fill the node's buffers, and its pieces would then be read back.
     pub async fn until_hash_is_near(&self) {
         let mut hashed = self.shared.hashed.subscribe();
         // The sender is in `self`.

@@ -1,5 +1,5 @@
-//! The pieces of an interrupted download. After a crash the journal may name pieces that never reached the disk, so each is
-//! checked against its signed hash before it is held.
+//! The pieces of an interrupted download. After a crash the journal may name pieces that never
+//! reached the disk, so each is checked against its signed hash before it is held.
 
 use darner_proto::piece_map;
 use darner_proto::piece_set::PieceSet;

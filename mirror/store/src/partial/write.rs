@@ -111,18 +111,20 @@ impl PartialShared {
 }
 
 impl PartialContent {
-    /// Writes pieces. For each, `state` first returns its signed hash, after checking the piece or by hashing and
-    /// signing it; it may block. Writing ends at the first piece that it refuses. The signed hash is stored with the
-    /// piece, so that the piece can be checked after a restart. Pieces that are held already are skipped.
+    /// Writes pieces. For each, `state` first returns its signed hash, after checking the piece or
+    /// by hashing and signing it; it may block. Writing ends at the first piece that it refuses.
+    /// The signed hash is stored with the piece, so that the piece can be checked after a restart.
+    /// Pieces that are held already are skipped.
     ///
-    /// The same thread then continues the digest of the complete content, while the pieces are still in its cache.
-    /// The call returns before that, but the memory of the pieces is kept until they are hashed. Callers must
-    /// therefore take it from a limited pool.
+    /// The same thread then continues the digest of the complete content, while the pieces are
+    /// still in its cache. The call returns before that, but the memory of the pieces is kept until
+    /// they are hashed. Callers must therefore take it from a limited pool.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if a piece has the wrong length or the hash is for another one;
-    /// [`StoreError::Changed`] if it differs from bytes that readers have received; [`StoreError::Gone`] after
-    /// [`PartialContent::discard`]; [`StoreError::Full`] and [`StoreError::Io`] from the disk.
+    /// [`StoreError::Changed`] if it differs from bytes that readers have received;
+    /// [`StoreError::Gone`] after [`PartialContent::discard`]; [`StoreError::Full`] and
+    /// [`StoreError::Io`] from the disk.
     pub async fn write<E: Send + 'static>(
         &self,
         pieces: Vec<(u32, Bytes)>,

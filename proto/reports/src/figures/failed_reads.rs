@@ -1,13 +1,16 @@
-//! Decides whether a registry fails. Pure. A node applies it to its own reads, and the manager to those of all its nodes.
+//! Decides whether a registry fails. Pure. A node applies it to its own reads, and the manager to
+//! those of all its nodes.
 
 use std::fmt;
 
 /// One failed read may be chance.
 pub const MIN_FAILED_READS: u64 = 2;
-/// Failed reads are forgotten after this time without another one. The alert `DarnerRegistryFails` waits longer.
+/// Failed reads are forgotten after this time without another one. The alert `DarnerRegistryFails`
+/// waits longer.
 pub const FAILED_READS_EXPIRE_MS: u64 = 10 * 60_000;
 
-/// The reads from a registry that have failed since the last one that succeeded. Times are Unix time in ms.
+/// The reads from a registry that have failed since the last one that succeeded. Times are Unix
+/// time in ms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FailedReads {
     pub count: u64,

@@ -16,8 +16,9 @@ use super::{
     MAX_IMAGE_CONTENTS, MAX_IMAGES, some_names,
 };
 
-/// How far a change is at least after the entries that it has seen, in ms. So of two changes that have not seen each other,
-/// an import outranks a removal, and that outranks the joining of two versions.
+/// How far a change is at least after the entries that it has seen, in ms. So of two changes that
+/// have not seen each other, an import outranks a removal, and that outranks the joining of two
+/// versions.
 const IMPORT_STEP: u64 = 16;
 const REMOVAL_STEP: u64 = 8;
 const JOIN_STEP: u64 = 1;
@@ -45,7 +46,8 @@ struct ImportEntry {
     image: Arc<ImportedImage>,
 }
 
-/// A message between two holders of a list. Each answers the other's last one with [`ImportList::answer`].
+/// A message between two holders of a list. Each answers the other's last one with
+/// [`ImportList::answer`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImportExchange {
@@ -137,7 +139,8 @@ impl ImportList {
         tagged.collect()
     }
 
-    /// The images that would lose their tags to `images`, each with its successor as it would be listed.
+    /// The images that would lose their tags to `images`, each with its successor as it would be
+    /// listed.
     pub fn replaced_by(&self, images: &[ImportedImage]) -> Vec<(&ImportedImage, ImportedImage)> {
         let meanings = self.meanings();
         let replaced = images.iter().filter_map(|image| {
@@ -158,7 +161,8 @@ impl ImportList {
         self.images().any(|it| it.repository.registry == *registry)
     }
 
-    /// The imported content that a request names. A tag means the image that was imported last under it.
+    /// The imported content that a request names. A tag means the image that was imported last
+    /// under it.
     pub fn find(
         &self,
         repository: &Repository,
@@ -178,7 +182,8 @@ impl ImportList {
         }
     }
 
-    /// The entries that import `images`. They are later than all that this list has, whatever the clock says.
+    /// The entries that import `images`. They are later than all that this list has, whatever the
+    /// clock says.
     pub(super) fn additions(
         &self,
         images: Vec<ImportedImage>,
@@ -224,7 +229,8 @@ impl ImportList {
         self.images().filter(|image| selector.selects(image))
     }
 
-    /// The entries that remove images. They take no time from the clock, or one that is ahead would undo later imports.
+    /// The entries that remove images. They take no time from the clock, or one that is ahead would
+    /// undo later imports.
     pub(super) fn removals(
         &self,
         selector: &ImportSelector,

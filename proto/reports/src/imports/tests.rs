@@ -285,7 +285,8 @@ fn mutated_messages_about_copies_are_parsed_or_refused() {
 }
 
 proptest! {
-    /// Each step is a node, a tag, a version or 0 for a removal, the node's clock, and maybe a node to exchange with.
+    /// Each step is a node, a tag, a version or 0 for a removal, the node's clock, and maybe a node
+    /// to exchange with.
     #[test]
     fn lists_agree_after_any_changes_and_exchanges(
         steps in prop::collection::vec((0..3_usize, 0..3_u8, 0..3_usize, 0..9_u64, 0..6_usize), 0..30),

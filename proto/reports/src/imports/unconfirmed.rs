@@ -1,8 +1,9 @@
 //! The entries that a process trusts, beside those that it has only heard of from nodes.
 //!
-//! A manager that is restored or new lacks entries, and so do the nodes that join it. They learn those from the other nodes,
-//! as *unconfirmed* entries. A node keeps the content of such an entry, but serves no name of it. So no image is lost before an
-//! administrator has confirmed it, and a node that forges an entry changes no pull.
+//! A manager that is restored or new lacks entries, and so do the nodes that join it. They learn
+//! those from the other nodes, as *unconfirmed* entries. A node keeps the content of such an entry,
+//! but serves no name of it. So no image is lost before an administrator has confirmed it, and a
+//! node that forges an entry changes no pull.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +55,8 @@ impl ImportLists {
             .filter(move |image| !image.is_removed() || is_served(image))
     }
 
-    /// Takes entries from a trusted source. Goes on after one that is refused, and returns the last error.
+    /// Takes entries from a trusted source. Goes on after one that is refused, and returns the last
+    /// error.
     pub fn confirm(&mut self, images: Vec<ImportedImage>) -> Result<(), Invalid> {
         let mut outcome = Ok(());
         for image in images {
@@ -84,7 +86,8 @@ impl ImportLists {
         tags: TagChange,
         now_ms: u64,
     ) -> Result<Vec<ImportRow>, Invalid> {
-        // Nodes that serve unconfirmed entries must get a later change, which takes no platform from them either.
+        // Nodes that serve unconfirmed entries must get a later change, which takes no platform
+        // from them either.
         let for_nodes = self.unconfirmed.additions(images.clone(), tags, now_ms)?;
         let now_ms = for_nodes.first().map_or(now_ms, |it| it.changed_ms);
         let entries = self.confirmed.additions(images, tags, now_ms)?;

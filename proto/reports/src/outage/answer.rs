@@ -1,7 +1,8 @@
-//! What a node gives another for a private name while the registry is down (`OutageAnswer` in `peer.proto`).
+//! What a node gives another for a private name while the registry is down (`OutageAnswer` in
+//! `peer.proto`).
 //!
-//! `POST /v1/outage` takes the name as a `ResolveRequest`. `GET /v1/tasks/<digest>/public` asks only whether a blob is proved
-//! public. A node that has nothing to give responds with 404.
+//! `POST /v1/outage` takes the name as a `ResolveRequest`. `GET /v1/tasks/<digest>/public` asks
+//! only whether a blob is proved public. A node that has nothing to give responds with 404.
 
 use std::fmt;
 
@@ -29,7 +30,8 @@ pub enum OutageAnswer {
     },
     /// The key of a private blob's swarm.
     Key { size: u64, secret: [u8; 32] },
-    /// The blob is in the public swarm. It is or was public in this repository, if the sender knows one.
+    /// The blob is in the public swarm. It is or was public in this repository, if the sender knows
+    /// one.
     PublicBlob {
         size: u64,
         repository: Option<Repository>,

@@ -1,6 +1,8 @@
-//! The difference between two [reports](super::report) of a node, so that a pull costs the manager only its own entries. Pure.
+//! The difference between two [reports](super::report) of a node, so that a pull costs the manager
+//! only its own entries. Pure.
 //!
-//! Every list of a report is sorted by its entries' keys. An added entry replaces the one with its key.
+//! Every list of a report is sorted by its entries' keys. An added entry replaces the one with its
+//! key.
 
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
@@ -14,7 +16,8 @@ use super::report::{ImageStanding, OutageReport, RepositoryStanding, TagStanding
 pub struct OutageReportChanges {
     /// The entries to remove. A repository without entries stands for all of it.
     pub removed: OutageReport,
-    /// The entries to add, each under its repository's present fields. It also has the node's present settings.
+    /// The entries to add, each under its repository's present fields. It also has the node's
+    /// present settings.
     pub added: OutageReport,
     /// Further changes did not fit, and follow at once.
     pub has_more: bool,
@@ -172,8 +175,8 @@ impl OutageReport {
         }
     }
 
-    /// The first changes, of about `max_bytes`, that make `self` into `now`. Removals come first, so that no step of the way
-    /// is larger than both reports.
+    /// The first changes, of about `max_bytes`, that make `self` into `now`. Removals come first,
+    /// so that no step of the way is larger than both reports.
     pub fn changes_to(&self, now: &Self, max_bytes: usize) -> OutageReportChanges {
         let mut room = MessageRoom {
             left: max_bytes,

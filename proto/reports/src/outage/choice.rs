@@ -1,14 +1,15 @@
-//! Chooses the image of a tag after the registry has failed, for public and private tags and for the forecast. Pure; times are
-//! Unix milliseconds.
+//! Chooses the image of a tag after the registry has failed, for public and private tags and for
+//! the forecast. Pure; times are Unix milliseconds.
 //!
 //! A tag cannot be verified, so one node can withhold a public tag but cannot choose its image:
 //!
-//! 1. A digest is *vouched for* by this node's own record, by a seed's, or by those of two other nodes, with the older of their
-//!    two times. The newest such digest is chosen.
-//! 2. No owner confirms a private record. So with [`TagTrust::takes_one_word`] the newest one is chosen, whichever node has it,
-//!    unless a public record is vouched for.
-//! 3. If no digest is vouched for, that setting lets the newest record of any node count. A record that the registry has not
-//!    [confirmed](RecordWeight::Unvouched) counts only if all records agree.
+//! 1. A digest is *vouched for* by this node's own record, by a seed's, or by those of two other
+//!    nodes, with the older of their two times. The newest such digest is chosen.
+//! 2. No owner confirms a private record. So with [`TagTrust::takes_one_word`] the newest one is
+//!    chosen, whichever node has it, unless a public record is vouched for.
+//! 3. If no digest is vouched for, that setting lets the newest record of any node count. A record
+//!    that the registry has not [confirmed](RecordWeight::Unvouched) counts only if all records
+//!    agree.
 //! 4. The pull fails if any node has a newer withdrawal, or a newer record of another digest.
 
 use std::cmp::Reverse;
@@ -47,7 +48,8 @@ pub enum RecordWeight {
     Vouching,
     /// The node has taken it on one node's word, or from containerd's names.
     Unvouched,
-    /// It is past `tag_stale`, its image is withdrawn, or it is private and not listed. It only keeps older records from being served.
+    /// It is past `tag_stale`, its image is withdrawn, or it is private and not listed. It only
+    /// keeps older records from being served.
     Expired,
 }
 
@@ -79,7 +81,8 @@ pub enum TagGap {
     Superseded,
 }
 
-/// The digest in the record of a tag that has moved to an image which this node has not seen. No node can deliver it.
+/// The digest in the record of a tag that has moved to an image which this node has not seen. No
+/// node can deliver it.
 pub fn unknown_image() -> Digest {
     Digest::sha256(b"darner unknown image")
 }
@@ -121,8 +124,8 @@ impl ClaimedRecord {
     }
 }
 
-/// The record to serve, with the weight that the choosing node may give its copy. Each node has at most one public and one
-/// private record among the `claims`.
+/// The record to serve, with the weight that the choosing node may give its copy. Each node has at
+/// most one public and one private record among the `claims`.
 pub fn choose_tag(
     claims: &[(ClaimSource, TagClaim)],
     trust: TagTrust,
@@ -392,7 +395,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever one mirror claims, the chosen digest is the newest record of the other nodes, and none of them has withdrawn it.
+        /// Whatever one mirror claims, the chosen digest is the newest record of the other nodes,
+        /// and none of them has withdrawn it.
         #[test]
         fn one_mirror_cannot_choose(
             honest in prop::collection::vec((prop::sample::select(vec![Own, Seed, Mirror]), any_claim()), 0..6),

@@ -1,7 +1,8 @@
 //! Asks a node what it knows of a name (`POST /v1/claims`, `ClaimQuestion` in `peer.proto`).
 //!
-//! Times travel as ages, so the nodes' clocks may differ. The sender of a question counts them from before it has asked, and the
-//! receiver from the question's arrival. So a record never gets newer on its way from node to node.
+//! Times travel as ages, so the nodes' clocks may differ. The sender of a question counts them from
+//! before it has asked, and the receiver from the question's arrival. So a record never gets newer
+//! on its way from node to node.
 
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
@@ -21,7 +22,8 @@ pub struct ClaimQuestion {
     pub wants_private: bool,
     /// The registry has removed the tag, so records count for the time of `keep_removed`.
     pub is_removed: bool,
-    /// The receiver is an owner, and first has the registry confirm what the sender holds under the name.
+    /// The receiver is an owner, and first has the registry confirm what the sender holds under the
+    /// name.
     pub confirm: Option<HeldDigest>,
 }
 

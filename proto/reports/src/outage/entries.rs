@@ -1,8 +1,9 @@
 //! The entries of `open_in_outage` and `assume_down`, and the files that add to them. Pure.
 //!
-//! A file has the name of its setting. Entries are separated by commas or white space, and `#` begins a comment. An operator writes
-//! them in a hurry, so the other lines count beside an unclear one. That line opens nothing: its bullet may look like the pattern `*`,
-//! and its first word may be a comment's mark.
+//! A file has the name of its setting. Entries are separated by commas or white space, and `#`
+//! begins a comment. An operator writes them in a hurry, so the other lines count beside an unclear
+//! one. That line opens nothing: its bullet may look like the pattern `*`, and its first word may
+//! be a comment's mark.
 
 use std::fmt;
 
@@ -20,7 +21,8 @@ pub struct OutageEntries {
 }
 
 impl OutageEntries {
-    /// Adds the new entries of a file. Returns why its first unclear line is left out, without that line's text, which may be private.
+    /// Adds the new entries of a file. Returns why its first unclear line is left out, without that
+    /// line's text, which may be private.
     pub fn add_file(&mut self, name: &str, text: &str) -> Option<String> {
         match name {
             OPEN_IN_OUTAGE => {

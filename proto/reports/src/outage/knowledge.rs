@@ -33,7 +33,8 @@ pub struct KnownManifest {
 }
 
 impl KnownManifest {
-    /// The first part of the repository's name. Harbor grants access by project, and other registries by user or organization.
+    /// The first part of the repository's name. Harbor grants access by project, and other
+    /// registries by user or organization.
     pub fn project(&self) -> &str {
         let name = self.repository.as_str();
         name.split_once('/').map_or(name, |(project, _)| project)
@@ -42,8 +43,8 @@ impl KnownManifest {
 
 /// The manifests for one probe, the public ones first. `known` is in the order of preference.
 ///
-/// Only a public manifest can show that the registry serves content. One listed manifest is always included, since a client
-/// can choose the public projects that a node knows, and delete them.
+/// Only a public manifest can show that the registry serves content. One listed manifest is always
+/// included, since a client can choose the public projects that a node knows, and delete them.
 pub fn choose_for_probe(known: impl IntoIterator<Item = KnownManifest>) -> Vec<KnownManifest> {
     let (mut public, mut listed): (Vec<_>, Vec<_>) = known.into_iter().partition(|it| it.is_public);
     let mut chosen = Vec::from_iter(listed.drain(..listed.len().min(1)));

@@ -1,6 +1,8 @@
-//! What a node would give other nodes if the registries were down now (`OutageReport` in `catalog.proto`).
+//! What a node would give other nodes if the registries were down now (`OutageReport` in
+//! `catalog.proto`).
 //!
-//! The node applies its own rules, and the manager only combines the results. Times are Unix milliseconds, and 0 is none.
+//! The node applies its own rules, and the manager only combines the results. Times are Unix
+//! milliseconds, and 0 is none.
 
 use std::collections::HashSet;
 
@@ -93,7 +95,8 @@ pub struct ImageStanding {
     pub is_blocked: bool,
     /// The node's runtime has it, as far as the node can tell.
     pub is_in_use: bool,
-    /// containerd has it without a source label, as after an import, and no registry has sent it to the node.
+    /// containerd has it without a source label, as after an import, and no registry has sent it to
+    /// the node.
     pub is_preloaded: bool,
     /// The platforms of which the node has more than the manifest.
     pub platforms: Vec<PlatformStanding>,
@@ -107,7 +110,8 @@ pub struct PlatformStanding {
     /// The number of its blobs.
     pub blobs: usize,
     pub held: HeldBlobMask,
-    /// The private blobs that the node would give out, or the public ones for which it has the proof.
+    /// The private blobs that the node would give out, or the public ones for which it has the
+    /// proof.
     pub open: HeldBlobMask,
 }
 
@@ -131,7 +135,8 @@ impl RepositoryStanding {
 }
 
 impl OutageReport {
-    /// Keeps the first repositories that fit `max_bytes`, and sorts all lists, as [changes](super::changes) need them.
+    /// Keeps the first repositories that fit `max_bytes`, and sorts all lists, as
+    /// [changes](super::changes) need them.
     pub fn fit(&mut self, max_bytes: usize) {
         let (mut left, mut dropped) = (max_bytes, HashSet::new());
         for standing in &self.repositories {
@@ -163,7 +168,8 @@ fn digest(digest: &Digest) -> Bytes {
     digest.to_wire().into()
 }
 
-/// The manager keeps these lists for every node, and most have one item. A list that has grown has room for four.
+/// The manager keeps these lists for every node, and most have one item. A list that has grown has
+/// room for four.
 fn all<W, T: TryFrom<W, Error = Invalid>>(received: Vec<W>) -> Result<Vec<T>, Invalid> {
     let mut parsed = Vec::with_capacity(received.len());
     for item in received {

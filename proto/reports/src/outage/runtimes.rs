@@ -1,4 +1,5 @@
-//! What a node's container runtimes would get from their mirror in an outage, by their settings (`RegistryCover` in `catalog.proto`).
+//! What a node's container runtimes would get from their mirror in an outage, by their settings
+//! (`RegistryCover` in `catalog.proto`).
 
 use std::collections::BTreeMap;
 
@@ -9,19 +10,23 @@ use darner_proto::wire;
 /// Further registries count with all others, and the worst of them decides.
 const MAX_REGISTRIES: usize = 256;
 
-/// What the runtimes get of one registry, from the best to the worst. Unless they bypass the mirror, they get digests and imports.
+/// What the runtimes get of one registry, from the best to the worst. Unless they bypass the
+/// mirror, they get digests and imports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum RuntimeCover {
-    /// They get held tags. So do the clients of a node without a runtime, which use the mirror's plain address.
+    /// They get held tags. So do the clients of a node without a runtime, which use the mirror's
+    /// plain address.
     #[default]
     HeldTags,
     /// The mirror cannot read their settings.
     Unknown,
-    /// containerd has no directory for the registry that ends with the plain address, and no sidecar would write one.
+    /// containerd has no directory for the registry that ends with the plain address, and no
+    /// sidecar would write one.
     NeedsDirectory,
     /// Docker, Podman or CRI-O was set up without `--held-tags`.
     NeedsFlag,
-    /// They resolve tags at the registry, with a login that they show no mirror. `assume_down` does not change that.
+    /// They resolve tags at the registry, with a login that they show no mirror. `assume_down` does
+    /// not change that.
     OwnLogin,
     Bypassed,
 }

@@ -18,7 +18,8 @@ pub struct RepositoryPattern {
     name: String,
 }
 
-/// Whether any of the patterns covers the repository. None covers a model, since the Hub has its own rules of access.
+/// Whether any of the patterns covers the repository. None covers a model, since the Hub has its
+/// own rules of access.
 pub fn is_listed(patterns: &[RepositoryPattern], repository: &Repository) -> bool {
     repository.registry.as_str() != hub::REGISTRY
         && patterns.iter().any(|pattern| {

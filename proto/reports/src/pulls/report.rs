@@ -7,8 +7,8 @@ use super::{DiskUsage, PullProblem, PullRecord, SourceBytes};
 
 pub const HOUR_MS: u64 = 3_600_000;
 
-/// The node repeats a report unchanged until it gets a reply. So the totals are exact if the manager adds each
-/// `(run, sequence)` once.
+/// The node repeats a report unchanged until it gets a reply. So the totals are exact if the
+/// manager adds each `(run, sequence)` once.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PullsReport {
     /// A number that is different for each process of the node.
@@ -28,8 +28,8 @@ pub struct PullsReport {
     pub disk: Option<DiskUsage>,
 }
 
-/// A node's traffic for one repository in one hour. Summed over all nodes, `served.total() - fetched.registry` is what
-/// the cluster has saved.
+/// A node's traffic for one repository in one hour. Summed over all nodes,
+/// `served.total() - fetched.registry` is what the cluster has saved.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TrafficTotal {
     /// Unix time in hours.

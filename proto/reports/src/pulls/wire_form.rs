@@ -1,7 +1,7 @@
 //! Converts reports to and from `pulls.proto`.
 //!
-//! An entry that cannot be parsed, such as one with an outcome of a later version, is left out. Refusing its report
-//! would lose the totals.
+//! An entry that cannot be parsed, such as one with an outcome of a later version, is left out.
+//! Refusing its report would lose the totals.
 
 use bytes::Bytes;
 use darner_proto::amounts::MAX_NUMBER;

@@ -1,7 +1,7 @@
 //! containerd's leases: this process's own, and those of running pulls.
 //!
-//! Each pull has a lease with an expiry, which lists the ingests and snapshots that it works on. Reading these few leases is
-//! much cheaper than listing a node's snapshots.
+//! Each pull has a lease with an expiry, which lists the ingests and snapshots that it works on.
+//! Reading these few leases is much cheaper than listing a node's snapshots.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -87,8 +87,8 @@ impl ContainerdClient {
         Ok(content)
     }
 
-    /// The chain IDs of the layers that containerd is unpacking, or downloading in order to unpack them next. Only pulls that
-    /// have begun after `since` count.
+    /// The chain IDs of the layers that containerd is unpacking, or downloading in order to unpack
+    /// them next. Only pulls that have begun after `since` count.
     pub(crate) async fn extractions(&self, since: SystemTime) -> Result<HashSet<Digest>> {
         let (leases, mut found) = (self.expiring_leases().await?, HashSet::new());
         let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The messages of containerd's API and of the CRI, with only the fields that are used, by their published numbers.
+//! The messages of containerd's API and of the CRI, with only the fields that are used, by their
+//! published numbers.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message};

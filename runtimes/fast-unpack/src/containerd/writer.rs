@@ -1,7 +1,7 @@
 //! Writes a blob into containerd's content store.
 //!
-//! An unfinished blob is an *ingest*. It has one writer at a time, and stays as long as a lease holds it, so the next writer
-//! with the same reference continues where the last one has stopped.
+//! An unfinished blob is an *ingest*. It has one writer at a time, and stays as long as a lease
+//! holds it, so the next writer with the same reference continues where the last one has stopped.
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -111,8 +111,9 @@ impl ContentWriter {
         }
     }
 
-    /// containerd checks the size and the digest of the bytes that it has got, and syncs the file. Wrong bytes are discarded.
-    /// Returns false if another writer has committed the blob first, which then lacks the labels.
+    /// containerd checks the size and the digest of the bytes that it has got, and syncs the file.
+    /// Wrong bytes are discarded. Returns false if another writer has committed the blob first,
+    /// which then lacks the labels.
     pub(crate) async fn commit(&mut self, labels: Labels) -> Result<bool> {
         self.send(WriteAction::Commit, Bytes::new(), labels).await;
         let committed = self.confirm(0).await;

@@ -1,4 +1,5 @@
-//! The bytes of an uncompressed EROFS file system, as Linux's `Documentation/filesystems/erofs.rst` describes them.
+//! The bytes of an uncompressed EROFS file system, as Linux's `Documentation/filesystems/erofs.rst`
+//! describes them.
 //!
 //! ```text
 //! block 0      the superblock, at byte 1024
@@ -7,7 +8,8 @@
 //! then         the inodes, each followed by its extended attributes and by the rest of its directory or link
 //! ```
 //!
-//! An inode's number, its *nid*, is its offset from the first inode block in units of 32 bytes. All numbers are little-endian.
+//! An inode's number, its *nid*, is its offset from the first inode block in units of 32 bytes. All
+//! numbers are little-endian.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -30,10 +32,12 @@ const INODE: usize = 64;
 const NID_UNIT: usize = 32;
 const ATTRIBUTES_HEADER: usize = 12;
 const DIRECTORY_ENTRY: usize = 12;
-/// An inode's first field: the extended form, with all content in whole blocks or with the last part beside the inode.
+/// An inode's first field: the extended form, with all content in whole blocks or with the last
+/// part beside the inode.
 const PLAIN: u16 = 1;
 const INLINE: u16 = 1 | 2 << 1;
-/// The indexes that stand for the first part of an attribute's name. Those of ACLs stand for all of it.
+/// The indexes that stand for the first part of an attribute's name. Those of ACLs stand for all of
+/// it.
 const PREFIXES: [(u8, &[u8]); 3] = [(1, b"user."), (4, b"trusted."), (6, b"security.")];
 const WHOLE_NAMES: [(u8, &[u8]); 2] = [
     (2, b"system.posix_acl_access"),

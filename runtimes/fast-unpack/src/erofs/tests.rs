@@ -1,4 +1,5 @@
-//! The comparison with `mkfs.erofs`, `fsck.erofs` and the kernel needs root, and is in `e2e/tests/e2e/hosts/fast_unpack`.
+//! The comparison with `mkfs.erofs`, `fsck.erofs` and the kernel needs root, and is in
+//! `e2e/tests/e2e/hosts/fast_unpack`.
 
 use std::io::Read as _;
 

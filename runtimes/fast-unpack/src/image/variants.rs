@@ -1,7 +1,9 @@
-//! Chooses among the manifests of one pull that may have the same config, as an index with gzip and zstd has. Pure.
+//! Chooses among the manifests of one pull that may have the same config, as an index with gzip and
+//! zstd has. Pure.
 //!
-//! They unpack to the same snapshots, and containerd before 2.4 then fetches no further layer. Its clients take the index's first
-//! manifest for the platform as the image. So that manifest's layers must be in the content store.
+//! They unpack to the same snapshots, and containerd before 2.4 then fetches no further layer. Its
+//! clients take the index's first manifest for the platform as the image. So that manifest's layers
+//! must be in the content store.
 
 use darner_proto::digest::Digest;
 

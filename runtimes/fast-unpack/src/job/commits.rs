@@ -1,14 +1,18 @@
-//! Commits a job's layers from the bottom up, and waits for those that another job or containerd unpacks.
+//! Commits a job's layers from the bottom up, and waits for those that another job or containerd
+//! unpacks.
 //!
-//! Preparing a snapshot takes three of the five transactions that containerd needs for a layer. So the queue prepares snapshots while
-//! their layers unpack: the lowest, and from containerd 2.2 all, since they can get their parents at the commit.
+//! Preparing a snapshot takes three of the five transactions that containerd needs for a layer. So
+//! the queue prepares snapshots while their layers unpack: the lowest, and from containerd 2.2 all,
+//! since they can get their parents at the commit.
 //!
-//! containerd's database survives a power cut, so a committed snapshot must not lack its files afterwards. Syncing the file
-//! system also writes out what all containers have written. So where the node may need it, the layers are collected and synced
-//! once, or earlier if another pull waits for one of them.
+//! containerd's database survives a power cut, so a committed snapshot must not lack its files
+//! afterwards. Syncing the file system also writes out what all containers have written. So where
+//! the node may need it, the layers are collected and synced once, or earlier if another pull waits
+//! for one of them.
 //!
-//! containerd before 2.2 does not sync the name of a blob, and relies on the sync after the layers for that of the config. Here
-//! it gets the config last, so the job stores the config itself before it syncs.
+//! containerd before 2.2 does not sync the name of a blob, and relies on the sync after the layers
+//! for that of the config. Here it gets the config last, so the job stores the config itself before
+//! it syncs.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -30,7 +34,8 @@ use crate::pipeline::StagedLayer;
 
 /// How long containerd may take to begin a layer that no job claims.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// containerd shows no progress while it unpacks a layer. It gets this time, and more at this rate in compressed bytes.
+/// containerd shows no progress while it unpacks a layer. It gets this time, and more at this rate
+/// in compressed bytes.
 const EXTRACTION_TIMEOUT: Duration = Duration::from_secs(10);
 const EXTRACTION_RATE: u64 = 10 << 20;
 
@@ -52,7 +57,8 @@ pub(super) struct CommitQueue<'a> {
     ready: VecDeque<(&'a ImageLayer, Arc<StagedLayer>)>,
     /// By the numbers of their layers.
     prepared_ahead: HashMap<usize, PreparedSnapshot>,
-    /// The snapshot that this queue has committed last, and the directories of its layers, the nearest first.
+    /// The snapshot that this queue has committed last, and the directories of its layers, the
+    /// nearest first.
     top: Option<(Digest, Vec<PathBuf>)>,
 }
 
@@ -226,7 +232,8 @@ impl<'a> CommitQueue<'a> {
         Ok(None)
     }
 
-    /// Completes the ready layers with what they take from those below. Drops a layer that fails, and those above it.
+    /// Completes the ready layers with what they take from those below. Drops a layer that fails,
+    /// and those above it.
     async fn inherit(&mut self, mut lower: Vec<PathBuf>) -> Result<()> {
         for index in 0..self.ready.len() {
             let ((layer, staged), below) = (self.ready[index].clone(), lower.clone());
@@ -261,7 +268,8 @@ impl<'a> CommitQueue<'a> {
         job.threads
             .spawn_blocking(move || staged.install(&directory, syncs))
             .await??;
-        // containerd forgets a snapshot before it deletes any file, so this proves that none is missing.
+        // containerd forgets a snapshot before it deletes any file, so this proves that none is
+        // missing.
         ensure!(
             self.work.has_snapshot(job.key("staging")).await?,
             "the staging snapshot was removed"
@@ -279,7 +287,8 @@ impl<'a> CommitQueue<'a> {
         Ok(())
     }
 
-    /// Once the config is stored, a further pull of the image passes the mirror by. So this comes as late as possible.
+    /// Once the config is stored, a further pull of the image passes the mirror by. So this comes
+    /// as late as possible.
     async fn store_config(&self) -> Result<()> {
         let (job, image) = (self.job, &self.job.image);
         let size = image.config_bytes.len() as u64;

@@ -1,7 +1,9 @@
-//! Gives a directory that the archive uses without an entry the metadata that it has in the layers below.
+//! Gives a directory that the archive uses without an entry the metadata that it has in the layers
+//! below.
 //!
-//! containerd does that when it creates the directory. Here the lower layers are ready only afterwards. The result is the
-//! same unless the metadata would have passed on to the directory's contents, and then the layer is refused.
+//! containerd does that when it creates the directory. Here the lower layers are ready only
+//! afterwards. The result is the same unless the metadata would have passed on to the directory's
+//! contents, and then the layer is refused.
 
 use std::collections::HashSet;
 use std::fs::{File, FileTimes};
@@ -58,7 +60,8 @@ impl LayerTree {
     }
 }
 
-/// The nearest layer that has the name decides, even below an opaque directory. A link counts only within its own layer.
+/// The nearest layer that has the name decides, even below an opaque directory. A link counts only
+/// within its own layer.
 fn find(name: &Path, lower: &[PathBuf]) -> Result<Option<PathBuf>> {
     for layer in lower {
         let resolved = links::resolve(layer, name)?;

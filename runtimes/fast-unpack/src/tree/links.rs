@@ -1,6 +1,7 @@
 //! Resolves symbolic links within one layer's directory, as if that were the root. Blocks.
 //!
-//! The kernel follows no link here: each part is examined only after all parts before it have proved not to be links.
+//! The kernel follows no link here: each part is examined only after all parts before it have
+//! proved not to be links.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -13,7 +14,8 @@ use super::MAX_NAME;
 /// Linux's own limit.
 const MAX_LINKS: usize = 40;
 
-/// Returns a name below `root` that has neither links nor `..`. Parts that do not exist stay as they are.
+/// Returns a name below `root` that has neither links nor `..`. Parts that do not exist stay as
+/// they are.
 pub(super) fn resolve(root: &Path, name: &Path) -> Result<PathBuf> {
     // The next part is the last. The flag says whether it comes from a link's target.
     let mut pending: Vec<(OsString, bool)> =
@@ -55,7 +57,8 @@ pub(super) fn resolve(root: &Path, name: &Path) -> Result<PathBuf> {
     Ok(resolved)
 }
 
-/// `directory` has no links, and `target` has `..` only at its start. At the root, `..` has no effect.
+/// `directory` has no links, and `target` has `..` only at its start. At the root, `..` has no
+/// effect.
 fn join_lexically(directory: &Path, target: &Path) -> PathBuf {
     let mut joined = directory.to_owned();
     for part in target.components() {

@@ -1,6 +1,8 @@
-//! Creates a layer's small files on several threads, since creating them takes longer than inflating them. Blocks.
+//! Creates a layer's small files on several threads, since creating them takes longer than
+//! inflating them. Blocks.
 //!
-//! The files appear in any order. So the caller waits for all of them before an entry that may depend on one.
+//! The files appear in any order. So the caller waits for all of them before an entry that may
+//! depend on one.
 
 use std::collections::{HashSet, VecDeque};
 use std::fs::File;

@@ -1,5 +1,5 @@
-//! Checks in each runtime's settings that it falls back to the registry when the mirror is down. Some settings prevent
-//! that.
+//! Checks in each runtime's settings that it falls back to the registry when the mirror is down.
+//! Some settings prevent that.
 
 use std::path::Path;
 

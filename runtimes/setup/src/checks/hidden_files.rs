@@ -1,5 +1,5 @@
-//! Finds what a hosts.toml of `darner setup` hides. With such a file, a runtime ignores the certificates beside it, and `_default`.
-//! The file repeats both as they were when it was written.
+//! Finds what a hosts.toml of `darner setup` hides. With such a file, a runtime ignores the
+//! certificates beside it, and `_default`. The file repeats both as they were when it was written.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
-//! Checks whether the runtimes' daemons would send requests for the mirror to a proxy. They never do for loopback
-//! addresses; for other addresses they do, unless NO_PROXY excludes them.
+//! Checks whether the runtimes' daemons would send requests for the mirror to a proxy. They never
+//! do for loopback addresses; for other addresses they do, unless NO_PROXY excludes them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Checks the container runtimes: their versions, their mirror configuration, and settings that bypass the mirror or
-//! prevent fallback.
+//! Checks the container runtimes: their versions, their mirror configuration, and settings that
+//! bypass the mirror or prevent fallback.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -122,7 +122,8 @@ fn check_runtime(
     let repeated = with_written_authority(view, options, &entries);
     if let Ok(Some(next)) = runtime.find(view, &repeated) {
         findings.extend(check_nerdctl(view, &next, &repeated.mirror));
-        // Until the next run, Docker's classic store goes on using its entry, which has a finding of its own.
+        // Until the next run, Docker's classic store goes on using its entry, which has a finding
+        // of its own.
         let is_in_use = runtime == RuntimeFamily::Docker
             && docker::unverified_entry(view.host, mirror).is_some();
         let warnings = next
@@ -295,7 +296,8 @@ fn check_nerdctl(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Opti
     Some(Finding::warning("runtime", "nerdctl", text).fix("`darner setup containerd`"))
 }
 
-/// Checks that the files written by `darner setup` are unchanged, name this mirror, and are in effect.
+/// Checks that the files written by `darner setup` are unchanged, name this mirror, and are in
+/// effect.
 fn check_written_files(
     view: HostView<'_>,
     entries: &[(&PathBuf, &JournalEntry)],
@@ -344,7 +346,8 @@ fn check_written_files(
     findings
 }
 
-/// Warns of mirrors on another machine: when it is off, connections time out instead of being refused.
+/// Warns of mirrors on another machine: when it is off, connections time out instead of being
+/// refused.
 fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &RuntimeFamily) -> Option<Finding> {
     let is_local = |url: &&&str| {
         let address = address(url).replace("localhost", "127.0.0.1");

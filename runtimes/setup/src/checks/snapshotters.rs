@@ -1,7 +1,9 @@
-//! Checks containerd's remote snapshotters. They read layers themselves, by their own settings instead of `hosts.toml`.
+//! Checks containerd's remote snapshotters. They read layers themselves, by their own settings
+//! instead of `hosts.toml`.
 //!
-//! SOCI picks its host when it mounts a layer, so reads fail with `EIO` while the mirror is down. It reads indexes, and
-//! layers without one, from the registry. Indexes of `soci create` need `enable = true` under `[pull_modes.soci_v1]`.
+//! SOCI picks its host when it mounts a layer, so reads fail with `EIO` while the mirror is down.
+//! It reads indexes, and layers without one, from the registry. Indexes of `soci create` need
+//! `enable = true` under `[pull_modes.soci_v1]`.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Says what this host's containerd could gain when it unpacks layers, and which of its settings changes the files.
+//! Says what this host's containerd could gain when it unpacks layers, and which of its settings
+//! changes the files.
 
 use super::Finding;
 use crate::host::{HostRoot, ProgramVersion};

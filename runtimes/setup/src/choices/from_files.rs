@@ -1,6 +1,8 @@
-//! The migration of a journal of format 1, which has no choices: finds the flags that its files were written with. Only reads.
+//! The migration of a journal of format 1, which has no choices: finds the flags that its files
+//! were written with. Only reads.
 //!
-//! Plain HTTP is not taken for `--no-tls`, since the mirror may not have run yet. `--held-tags` did not exist.
+//! Plain HTTP is not taken for `--no-tls`, since the mirror may not have run yet. `--held-tags` did
+//! not exist.
 
 use std::path::Path;
 
@@ -73,7 +75,8 @@ fn is_built_in(name: &str) -> bool {
     KNOWN.iter().any(|(known, _)| *known == name)
 }
 
-/// Whether the runtime has what a run without `--only` gives it. The host's own settings may keep some built-in registries out.
+/// Whether the runtime has what a run without `--only` gives it. The host's own settings may keep
+/// some built-in registries out.
 fn has_defaults(view: HostView<'_>, runtime: RuntimeFamily, all: &[MirroredRegistry]) -> bool {
     let built_in = all.iter().filter(|it| is_built_in(&it.name)).count();
     let mirrors_only_hub = || {

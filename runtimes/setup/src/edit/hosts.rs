@@ -8,23 +8,26 @@ use super::toml::header;
 use super::{END, EditError, block, insert_line, without_blocks};
 use crate::mirror_entries::is_entry_of;
 
-/// containerd otherwise waits 30 seconds for a host that drops packets. Releases before 2.1 ignore the key.
+/// containerd otherwise waits 30 seconds for a host that drops packets. Releases before 2.1 ignore
+/// the key.
 pub(crate) const DIAL_TIMEOUT: &str = "10s";
 
 /// The fields of a `[host]` table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct HostFields {
-    /// The file with the mirror's CA certificate, relative to the hosts.toml. It must be missing for a mirror without TLS, as
-    /// containerd would try TLS first.
+    /// The file with the mirror's CA certificate, relative to the hosts.toml. It must be missing
+    /// for a mirror without TLS, as containerd would try TLS first.
     pub(crate) ca: Option<PathBuf>,
-    /// Whether the runtime asks this host for referrers. Runtimes that do not know the word refuse the whole file.
+    /// Whether the runtime asks this host for referrers. Runtimes that do not know the word refuse
+    /// the whole file.
     pub(crate) has_referrers: bool,
 }
 
 /// The tables that darner adds to a hosts.toml.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AddedTables {
-    /// Keys of the file's root, which keep containerd from asking it for pulls once `after` repeats it.
+    /// Keys of the file's root, which keep containerd from asking it for pulls once `after` repeats
+    /// it.
     pub(crate) root: String,
     pub(crate) before: String,
     /// Empty unless the file's own hosts come between the mirror's two entries.
@@ -40,7 +43,8 @@ impl AddedTables {
         }
     }
 
-    /// [`Self::root`] for this file. A file that sets any of those keys itself keeps its root as it is.
+    /// [`Self::root`] for this file. A file that sets any of those keys itself keeps its root as it
+    /// is.
     pub(crate) fn root_for(&self, text: &str) -> &str {
         let [ours, theirs] = [self.root.as_str(), text].map(|it| parse(it).unwrap_or_default());
         if ours.keys().any(|key| theirs.contains_key(key)) {
@@ -75,7 +79,8 @@ pub(crate) fn names(text: &str, mirror: &str) -> Result<bool, EditError> {
     Ok(hosts.is_some_and(|hosts| hosts.keys().any(|url| is_entry_of(url, mirror))))
 }
 
-/// Adds the tables, if any, unless the text names the mirror. containerd tries hosts in their order.
+/// Adds the tables, if any, unless the text names the mirror. containerd tries hosts in their
+/// order.
 pub(crate) fn adopt(text: &str, mirror: &str, added: &AddedTables) -> Result<String, EditError> {
     if names(text, mirror)? || *added == AddedTables::default() {
         return Ok(text.to_owned());
@@ -115,7 +120,8 @@ pub(crate) fn adopt(text: &str, mirror: &str, added: &AddedTables) -> Result<Str
     }
 }
 
-/// Gives each host a `dial_timeout` that has none, in `text` and in its parsed `hosts`. The second entry waits for them.
+/// Gives each host a `dial_timeout` that has none, in `text` and in its parsed `hosts`. The second
+/// entry waits for them.
 fn with_dial_timeouts(text: &str, hosts: &mut Table) -> String {
     let mut edited = text.to_owned();
     let lines = Vec::from_iter(text.lines().enumerate());

@@ -37,8 +37,8 @@ pub(crate) fn keys_after_block(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Removes what [`add`] added; `None` if nothing else is left. An operator may have blocked a registry in one of those tables, and
-/// that block stays.
+/// Removes what [`add`] added; `None` if nothing else is left. An operator may have blocked a
+/// registry in one of those tables, and that block stays.
 pub(crate) fn strip(text: &str) -> Result<Option<String>, EditError> {
     let mut left = without_blocks(text);
     parse(&left)?;

@@ -1,5 +1,5 @@
-//! containerd's configuration: sets a key, such as the directory of hosts.toml files. The text is edited in
-//! place, so that all other bytes stay, then parsed and compared with what is expected.
+//! containerd's configuration: sets a key, such as the directory of hosts.toml files. The text is
+//! edited in place, so that all other bytes stay, then parsed and compared with what is expected.
 
 use toml::{Table, Value};
 

@@ -22,7 +22,8 @@ const INDENT: &str = "  ";
 /// The endpoints of each registry, in order.
 pub(crate) type RegistryEndpoints = BTreeMap<String, Vec<String>>;
 
-/// Adds the endpoints of `registries`. With TLS, `ca` is the file with the certificate authority of `mirror`.
+/// Adds the endpoints of `registries`. With TLS, `ca` is the file with the certificate authority of
+/// `mirror`.
 pub(crate) fn add(
     text: &str,
     registries: &RegistryEndpoints,
@@ -224,8 +225,8 @@ pub(crate) fn with_credentials(text: &str) -> Result<Vec<String>, EditError> {
     })
 }
 
-/// The registries with credentials or TLS settings. k3s writes hosts.toml files for them, which take
-/// precedence over the one for every registry.
+/// The registries with credentials or TLS settings. k3s writes hosts.toml files for them, which
+/// take precedence over the one for every registry.
 pub(crate) fn configured(text: &str) -> Result<Vec<String>, EditError> {
     names(text, CONFIGS, |settings| {
         let mut kinds = ["auth", "tls"].iter();

@@ -1,8 +1,8 @@
-//! `darner setup init-pod`: all steps before a mirror starts, in one init container, since the kubelet needs a second or more
-//! for each container.
+//! `darner setup init-pod`: all steps before a mirror starts, in one init container, since the
+//! kubelet needs a second or more for each container.
 //!
-//! The data directory belongs to the mirror, which could leave links in it. So root only changes its owner, and the steps that
-//! write into it run as the mirror's user, without capabilities.
+//! The data directory belongs to the mirror, which could leave links in it. So root only changes
+//! its owner, and the steps that write into it run as the mirror's user, without capabilities.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,8 @@ use crate::trust_store::{TrustStoreArgs, link_mounted_bundle, link_volume};
 
 /// Prepare a node for its mirror's pod
 ///
-/// Runs data-dir, and the other steps for which flags are given. Needs the capabilities CHOWN, SETGID and SETUID.
+/// Runs data-dir, and the other steps for which flags are given. Needs the capabilities CHOWN,
+/// SETGID and SETUID.
 #[derive(Debug, Args)]
 pub struct InitPodArgs {
     /// The mirror's data directory
@@ -48,7 +49,8 @@ pub struct InitPodArgs {
     /// Run trust-store
     #[arg(long)]
     trust_store: bool,
-    /// Link DIR/bundle to the directory of the node's CA bundle, which the mirror mounts at /run/darner-trust-store
+    /// Link DIR/bundle to the directory of the node's CA bundle, which the mirror mounts at
+    /// /run/darner-trust-store
     #[arg(long, value_name = "DIR", requires = "trust_store")]
     trust_store_links: Option<PathBuf>,
 }
@@ -132,7 +134,8 @@ impl InitPodArgs {
     }
 }
 
-/// Runs `work` on a thread that has given up root for good. On Linux, users and capabilities belong to threads.
+/// Runs `work` on a thread that has given up root for good. On Linux, users and capabilities belong
+/// to threads.
 fn as_owner<T: Send>(owner: DataDirOwner, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let (user, group) = (Uid::from_raw(owner.user), Gid::from_raw(owner.group));
     let run = || {

@@ -1,8 +1,8 @@
 //! containerd: writes a hosts.toml for every registry, and the key in containerd's configuration
 //! that makes it read hosts.toml files.
 //!
-//! A directory with entries of other programs is used only if containerd reads it already: otherwise these entries would
-//! start or cease to apply.
+//! A directory with entries of other programs is used only if containerd reads it already:
+//! otherwise these entries would start or cease to apply.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -138,7 +138,8 @@ pub(super) fn targets(
     Ok(targets)
 }
 
-/// Whether containerd is on the host only because Docker needs it. Docker reads none of its settings for registries.
+/// Whether containerd is on the host only because Docker needs it. Docker reads none of its
+/// settings for registries.
 pub(crate) fn is_only_dockers(host: &HostRoot) -> bool {
     let (programs, paths) = super::RuntimeFamily::Docker.signs();
     let has_any = |programs: &[&str], paths: &[&str]| {
@@ -152,7 +153,8 @@ pub(crate) fn has_cri(host: &HostRoot) -> bool {
     !read_settings(host).is_ok_and(|it| it.is_cri_disabled())
 }
 
-/// The directories of hosts.toml files that the settings in `config` name, or else the customary ones.
+/// The directories of hosts.toml files that the settings in `config` name, or else the customary
+/// ones.
 pub(crate) fn config_path(host: &HostRoot, config: &Path) -> Vec<HostsRoot> {
     let settings = ContainerdSettings::read_from(config, host, None, |path| Ok(host.text(path)));
     let directories = settings.map(|settings| settings.most_directories());
@@ -239,7 +241,8 @@ fn current_settings(
     ContainerdSettings::read(view.host, version, |path| Ok(view.host.text(path)))
 }
 
-/// The changes that make containerd read hosts.toml files in `hosts_dir`, and discard layers if `options` ask for that.
+/// The changes that make containerd read hosts.toml files in `hosts_dir`, and discard layers if
+/// `options` ask for that.
 fn keys(
     settings: &ContainerdSettings,
     hosts_dir: &Path,
@@ -266,15 +269,16 @@ fn keys(
     Ok(targets.collect())
 }
 
-/// The files to change, with their new text, so that `discard_unpacked_layers` has this value for every version of
-/// containerd.
+/// The files to change, with their new text, so that `discard_unpacked_layers` has this value for
+/// every version of containerd.
 pub(crate) fn with_discard(
     host: &HostRoot,
     discard: bool,
 ) -> Result<Vec<(PathBuf, String)>, PlanError> {
     let settings = read_settings(host)?;
     let mut wanted = settings.with(ContainerdKey::DiscardUnpackedLayers(discard))?;
-    // EKS names two directories. If containerd keeps layers, it pulls with its transfer service, which would read none of them.
+    // EKS names two directories. If containerd keeps layers, it pulls with its transfer service,
+    // which would read none of them.
     if settings.most_directories().len() > 1
         && settings.reads_lists(None)
         && !wanted.reads_lists(None)
@@ -455,7 +459,8 @@ fn obstacle_to_adoption(
     left.find_map(|(directory, obstacle)| (directory.registry == registry).then_some(obstacle))
 }
 
-/// The registries whose tags the mirror resolves, although a login in containerd's settings may change them.
+/// The registries whose tags the mirror resolves, although a login in containerd's settings may
+/// change them.
 pub(crate) fn resolved_without_login(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,
@@ -476,8 +481,8 @@ pub(crate) fn resolved_without_login(
     names
 }
 
-/// Why containerd does not load its CRI plugin, or does not read darner's hosts.toml files, and what to
-/// do about it.
+/// Why containerd does not load its CRI plugin, or does not read darner's hosts.toml files, and
+/// what to do about it.
 pub(crate) fn fault(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,

@@ -1,13 +1,15 @@
-//! Podman, Buildah, Skopeo and CRI-O: adds a table for each registry to `registries.conf`. They support
-//! no mirror for every registry, and do not send the registry's name, so it is part of the path.
+//! Podman, Buildah, Skopeo and CRI-O: adds a table for each registry to `registries.conf`. They
+//! support no mirror for every registry, and do not send the registry's name, so it is part of the
+//! path.
 //!
 //! A table overrides all others that apply to the registry. A registry therefore gets one only
 //! where the other tables set nothing but `insecure`, which the new table repeats, and only if that
 //! holds for all users of the host.
 //!
-//! A drop-in would also override a block that an operator adds later. In the main file, a later block in any drop-in wins, and one in
-//! the same file makes these programs refuse the file until the next `darner setup`. Only a drop-in's block of a whole domain, such as
-//! `*.io`, loses to the longer name; `darner doctor` reports that.
+//! A drop-in would also override a block that an operator adds later. In the main file, a later
+//! block in any drop-in wins, and one in the same file makes these programs refuse the file until
+//! the next `darner setup`. Only a drop-in's block of a whole domain, such as `*.io`, loses to the
+//! longer name; `darner doctor` reports that.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,7 +32,8 @@ mod policy;
 mod registries;
 mod signatures;
 
-/// CRI-O keeps the registries of [`FILE`] and [`DIRECTORY`] in memory, and reads the other files here at every pull.
+/// CRI-O keeps the registries of [`FILE`] and [`DIRECTORY`] in memory, and reads the other files
+/// here at every pull.
 pub(crate) const SETTINGS_ROOT: &str = "/etc/containers";
 pub(crate) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
 pub(crate) const FILE: &str = "/etc/containers/registries.conf";
@@ -79,7 +82,8 @@ pub(super) fn targets(
         notes: notes(&settings, options),
         ..RuntimePlan::default()
     };
-    // These tools read CAs only from the certs.d of their own root, even if they are given this registries.conf.
+    // These tools read CAs only from the certs.d of their own root, even if they are given this
+    // registries.conf.
     let without_ca = SetupOptions {
         ca: None,
         ..options.clone()
@@ -218,7 +222,8 @@ impl ContainersSettings {
             let has_port = name.parse().is_ok_and(|name: RegistryName| name.has_port());
             let is_named = has_port || new.iter().any(|(other, _)| *other == port);
             if !is_named && !self.registries.has_prefix(&port) {
-                // With the name alone as its location, a block of the registry applies to this table too.
+                // With the name alone as its location, a block of the registry applies to this
+                // table too.
                 ported.push_str(&table(&port, name, *insecure));
             }
         }
@@ -229,7 +234,8 @@ impl ContainersSettings {
         text + &self.guards(new) + LAST_ADVICE
     }
 
-    /// Programs refuse a file whose tables for one location differ in `blocked`, whatever their prefixes are.
+    /// Programs refuse a file whose tables for one location differ in `blocked`, whatever their
+    /// prefixes are.
     fn guards(&self, new: &[(&str, bool)]) -> String {
         let wider: BTreeSet<_> = new.iter().flat_map(|(name, _)| wider_names(name)).collect();
         let guards = wider.iter().filter_map(|name| {
@@ -279,7 +285,8 @@ impl Obstacle<'_> {
     }
 }
 
-/// The shorter prefixes that apply to a registry too: its host, and a pattern for each of its domains.
+/// The shorter prefixes that apply to a registry too: its host, and a pattern for each of its
+/// domains.
 fn wider_names(registry: &str) -> Vec<String> {
     let Some(host) = url_of(registry).and_then(|url| url.host_str().map(str::to_owned)) else {
         return Vec::new();
@@ -296,7 +303,8 @@ fn table(prefix: &str, location: &str, insecure: bool) -> String {
     format!("\n[[registry]]\nprefix = \"{prefix}\"\nlocation = \"{location}\"\n{insecure}")
 }
 
-/// The mirror's first entry. With `--held-tags`, the registry and the second entry follow, at which a pull by digest then begins.
+/// The mirror's first entry. With `--held-tags`, the registry and the second entry follow, at which
+/// a pull by digest then begins.
 fn mirrors(name: &str, is_insecure: bool, options: &SetupOptions) -> String {
     const FOR_TAGS: &str = "pull-from-mirror = \"tag-only\"\n";
     let (second, is_plain) = (second_entry(name, options), options.ca.is_none());

@@ -9,8 +9,8 @@
 //! use the same HTTP client for Docker Hub as for its mirrors. That client accepts any certificate
 //! if a mirror is on the loopback interface, and so also accepts any certificate for Docker Hub.
 //!
-//! Up to Docker 24, `docker build` uses a new mirror only after a restart. Deleting the key `registry-mirrors` also needs a
-//! restart. From 29.1, Docker can ask the mirror for referrers.
+//! Up to Docker 24, `docker build` uses a new mirror only after a restart. Deleting the key
+//! `registry-mirrors` also needs a restart. From 29.1, Docker can ask the mirror for referrers.
 
 use std::path::{Path, PathBuf};
 
@@ -37,7 +37,8 @@ mod unpacking;
 pub(crate) const FILE: &str = "/etc/docker/daemon.json";
 const HUB: &str = "docker.io";
 
-/// The proxy would do too. But it needs an authority for each registry and a restart of dockerd, and all pulls fail while it is down.
+/// The proxy would do too. But it needs an authority for each registry and a restart of dockerd,
+/// and all pulls fail while it is down.
 const PRIVATE_IMAGES: &str = r#"with containerd's image store Docker sends a mirror no credentials, and pulls private images directly.
 To share them, add this with your own names to the settings of each host's mirror, and restart it.
 Every user of the host can then read those repositories, so take an account that reads nothing else.
@@ -206,8 +207,9 @@ pub(super) fn targets(
     Ok(targets)
 }
 
-/// The registries that get hosts.toml files. There is no file for every registry (`_default`), because
-/// with one Docker ignores `insecure-registries` and cannot pull from registries with plain HTTP.
+/// The registries that get hosts.toml files. There is no file for every registry (`_default`),
+/// because with one Docker ignores `insecure-registries` and cannot pull from registries with plain
+/// HTTP.
 fn names<'a>(options: &'a SetupOptions, version: Option<&ProgramVersion>) -> Vec<&'a str> {
     let mut names = options.names(KNOWN.iter().map(|(name, _)| *name));
     names.retain(|name| *name == HUB || reads_host_files(version));
@@ -244,8 +246,8 @@ fn of_host_files(hosts: Vec<(&str, HostFile)>) -> RuntimePlan {
     targets
 }
 
-/// A note on the `registry-mirrors` that the running mirror does not read from. Docker itself goes on to Docker Hub when they
-/// refuse an image, so they restrict nothing.
+/// A note on the `registry-mirrors` that the running mirror does not read from. Docker itself goes
+/// on to Docker Hub when they refuse an image, so they restrict nothing.
 fn skipped_mirrors(settings: &DockerSettings, options: &SetupOptions) -> Option<String> {
     let hub = options
         .upstreams

@@ -1,9 +1,10 @@
-//! k3s and RKE2, which generate the hosts.toml files of their built-in containerd from a file of their
-//! own.
+//! k3s and RKE2, which generate the hosts.toml files of their built-in containerd from a file of
+//! their own.
 //!
-//! The runtime is refused with `disable-default-registry-endpoint`, since nothing could be pulled while the mirror is down,
-//! and with `"*"` under `configs`, since k3s would ignore those credentials. Before the first start of k3s, entries without
-//! endpoints are taken as a sign of `embedded-registry`.
+//! The runtime is refused with `disable-default-registry-endpoint`, since nothing could be pulled
+//! while the mirror is down, and with `"*"` under `configs`, since k3s would ignore those
+//! credentials. Before the first start of k3s, entries without endpoints are taken as a sign of
+//! `embedded-registry`.
 
 use std::path::{Path, PathBuf};
 
@@ -33,7 +34,8 @@ const INCOMPATIBLE: [(&str, &str); 4] = [
 ];
 /// Lets the nodes of a cluster share the images of each registry that has an entry under `mirrors`.
 const SHARING: &str = "embedded-registry";
-/// The first patch release of each minor version that supports the entry `"*"`. Later minor versions all do.
+/// The first patch release of each minor version that supports the entry `"*"`. Later minor
+/// versions all do.
 const FIRST_WITH_WILDCARD: [(u32, u32); 4] = [(26, 15), (27, 12), (28, 8), (29, 3)];
 /// Releases that do not fall back to the registry with the entry `"*"` (k3s-io/k3s#11857).
 const WITHOUT_FALLBACK: [(u32, u32); 2] = [(31, 6), (32, 2)];
@@ -126,7 +128,8 @@ fn incompatibility(host: &HostRoot, directory: &Path) -> Option<String> {
 struct RegistriesYaml {
     /// Registries whose entries were written by other programs or people.
     others: Vec<String>,
-    /// Those of `others` that rewrite names. k3s does that for every endpoint, so the mirror would fetch other images.
+    /// Those of `others` that rewrite names. k3s does that for every endpoint, so the mirror would
+    /// fetch other images.
     rewritten: Vec<String>,
     /// Those of `missing` with credentials, which containerd sends to no mirror.
     with_credentials: Vec<String>,
@@ -139,7 +142,8 @@ struct RegistriesYaml {
     configures_every: bool,
     /// Registries that are left out, because a new entry would share their images with other nodes.
     unshared: Vec<String>,
-    /// Whether the entry for every registry lists an operator's endpoints, and not the mirror first.
+    /// Whether the entry for every registry lists an operator's endpoints, and not the mirror
+    /// first.
     has_others_for_every: bool,
     /// Whether the operator's entries name the mirror, or have to.
     has_entries_by_hand: bool,
@@ -164,7 +168,8 @@ impl RegistriesYaml {
         let mut wanted: Vec<_> = options.names([yaml::EVERY].into_iter());
         if !options.only {
             wanted.extend(bare.iter().chain(&configured).map(String::as_str));
-            // Held tags need a registry's own entry, which would hide an operator's endpoints for every registry.
+            // Held tags need a registry's own entry, which would hide an operator's endpoints for
+            // every registry.
             if yaml::endpoints(text, yaml::EVERY)?.is_empty() {
                 wanted.extend(KNOWN.map(|(name, _)| name));
             }
@@ -210,8 +215,8 @@ impl RegistriesYaml {
         })
     }
 
-    /// The mirror's entries. k3s appends no `/v2` to a path, gives each endpoint the TLS settings of its host, and ends with the
-    /// registry itself.
+    /// The mirror's entries. k3s appends no `/v2` to a path, gives each endpoint the TLS settings
+    /// of its host, and ends with the registry itself.
     fn endpoints(&self, options: &SetupOptions) -> yaml::RegistryEndpoints {
         let mirror = &options.mirror;
         let entries = self.missing.iter().map(|name| {
@@ -315,7 +320,8 @@ fn program(directory: &Path) -> &str {
 }
 
 /// Whether the registry inside k3s or RKE2 is enabled. Agents learn that from their server, and
-/// then have a hosts.toml for it. Before the first start, entries without endpoints show it: they have no other use.
+/// then have a hosts.toml for it. Before the first start, entries without endpoints show it: they
+/// have no other use.
 fn shares(host: &HostRoot, directory: &Path, registries: &str) -> bool {
     let hosts = generated_hosts_dir(host, directory);
     let files = host.list(&hosts).into_iter();

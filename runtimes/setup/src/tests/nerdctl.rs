@@ -1,4 +1,5 @@
-//! nerdctl leaves the kubelet's entries to the kubelet, and keeps the operator's settings for registries.
+//! nerdctl leaves the kubelet's entries to the kubelet, and keeps the operator's settings for
+//! registries.
 
 use super::fixtures::WITH_HOSTS;
 use super::*;

@@ -10,8 +10,8 @@ const FILE: &str = "/etc/rancher/k3s/registries.yaml";
 const FIRST: &str = "http://127.0.0.1:7420/first/v2";
 const DIGESTS: &str = "http://127.0.0.1:7420/digests/v2";
 
-/// The text of a file, and the directories of hosts.toml files that k3s creates for it after `setup`,
-/// each with its first endpoint. containerd uses `_default` only for registries without a
+/// The text of a file, and the directories of hosts.toml files that k3s creates for it after
+/// `setup`, each with its first endpoint. containerd uses `_default` only for registries without a
 /// directory. All built-in registries have one too.
 const SAMPLES: &[(&str, &[(&str, &str)])] = &[
     ("", &[("_default", FIRST)]),

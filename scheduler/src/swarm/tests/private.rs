@@ -1,4 +1,5 @@
-//! Private content: only nodes that have joined its task can read it, each with credentials of its own.
+//! Private content: only nodes that have joined its task can read it, each with credentials of its
+//! own.
 
 use super::*;
 

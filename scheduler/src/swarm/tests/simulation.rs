@@ -1,4 +1,5 @@
-//! Invariants under random sequences of events. A failure prints its seed, which reproduces the run.
+//! Invariants under random sequences of events. A failure prints its seed, which reproduces the
+//! run.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -7,9 +7,11 @@ use darner_proto::timeouts;
 
 /// The rate is that of the last one or two periods of this length.
 const PERIOD: Duration = Duration::from_secs(4);
-/// A reader counts as limited if it waited for a limit this shortly before its last byte. In an outage it stays so.
+/// A reader counts as limited if it waited for a limit this shortly before its last byte. In an
+/// outage it stays so.
 const LIMITED_BEFORE_BYTE: Duration = Duration::from_secs(2);
-/// A report shows one moment, so a reader whose disk is the bottleneck also reports waits for the registry.
+/// A report shows one moment, so a reader whose disk is the bottleneck also reports waits for the
+/// registry.
 const BETWEEN_WAITS: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -17,11 +19,13 @@ pub(in crate::swarm) struct ReaderPace {
     bytes: u64,
     /// When it last reported bytes, or got its lease.
     byte_at: Duration,
-    /// The time and the bytes at the start of the last period and of this one. The first begins with the first bytes.
+    /// The time and the bytes at the start of the last period and of this one. The first begins
+    /// with the first bytes.
     periods: [(Duration, u64); 2],
     /// What it waits for. `None` if it has not said.
     wait: Option<WaitCause>,
-    /// The first and the last report of a period in which its own disk, processors or children held it up.
+    /// The first and the last report of a period in which its own disk, processors or children held
+    /// it up.
     held_up: Option<(Duration, Duration)>,
     limited_at: Option<Duration>,
 }

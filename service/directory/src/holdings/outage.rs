@@ -1,4 +1,5 @@
-//! Decides how much of the changes to the report for `darner images --outage` goes into one message. Pure.
+//! Decides how much of the changes to the report for `darner images --outage` goes into one
+//! message. Pure.
 
 use std::sync::Arc;
 use std::time::Duration;

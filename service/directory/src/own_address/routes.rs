@@ -1,4 +1,5 @@
-//! Picks one of this host's addresses by the kernel's routes, for when no connection shows which one is in use.
+//! Picks one of this host's addresses by the kernel's routes, for when no connection shows which
+//! one is in use.
 
 use std::fs::read_to_string;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,8 +16,8 @@ struct KernelTables {
     if_inet6: String,
 }
 
-/// The address towards the default gateway, in a family that a listener on `wildcard` serves. Without a gateway it is
-/// the lowest address. IPv4 goes first in both cases.
+/// The address towards the default gateway, in a family that a listener on `wildcard` serves.
+/// Without a gateway it is the lowest address. IPv4 goes first in both cases.
 pub fn primary(wildcard: SocketAddr) -> Option<IpAddr> {
     let read = |name| read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
     let mut tables = KernelTables {

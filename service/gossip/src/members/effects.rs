@@ -1,5 +1,5 @@
-//! What `foca` and [`super::SwimMembers`] want done after an event: packets, timers and changes of the
-//! membership.
+//! What `foca` and [`super::SwimMembers`] want done after an event: packets, timers and changes of
+//! the membership.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ pub(super) struct ScheduledTimer {
 pub(super) enum TimerKind {
     /// A timer of `foca`.
     Protocol(Timer<GossipNode>),
-    /// A suspect of this incarnation had its time to refute. `foca` has a timer for this only where the
-    /// suspicion arose.
+    /// A suspect of this incarnation had its time to refute. `foca` has a timer for this only where
+    /// the suspicion arose.
     RefutationOver(GossipNode, u16),
     /// The extra time of such a suspect is over.
     ExtraTimeOver(GossipNode, u16),

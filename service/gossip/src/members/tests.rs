@@ -206,8 +206,8 @@ fn a_restarted_member_replaces_its_earlier_generation() {
     assert!(converged(&network));
 }
 
-/// Clock errors in milliseconds: a machine that boots in 1970, one that was suspended or uses the wrong
-/// time zone, and two that are ahead.
+/// Clock errors in milliseconds: a machine that boots in 1970, one that was suspended or uses the
+/// wrong time zone, and two that are ahead.
 const CLOCK_ERRORS: [i64; 4] = [
     -(network::EPOCH as i64),
     -2 * 3_600_000,
@@ -215,8 +215,8 @@ const CLOCK_ERRORS: [i64; 4] = [
     400 * 24 * 3_600_000,
 ];
 
-/// Lets members without others request member lists, as processes do, until all views agree. Returns
-/// how long that took.
+/// Lets members without others request member lists, as processes do, until all views agree.
+/// Returns how long that took.
 fn time_to_rejoin(network: &mut Network, names: std::ops::Range<u32>) -> Duration {
     let mut took = Duration::ZERO;
     while took < Duration::from_secs(300) && !converged(network) {

@@ -16,16 +16,19 @@ use crate::node::{GossipNode, PacketCodec};
 /// Each member pings one other this often.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
 const BEAT: Duration = Duration::from_millis(500);
-/// A timer moves towards the beat before it by this much at a time, so that a ping keeps nearly all of its time.
+/// A timer moves towards the beat before it by this much at a time, so that a ping keeps nearly all
+/// of its time.
 const MAX_SHORTENING: Duration = Duration::from_millis(25);
-/// Slow pings are this much rarer, and have this much more time. The heartbeat along the ring still detects failures.
+/// Slow pings are this much rarer, and have this much more time. The heartbeat along the ring still
+/// detects failures.
 const SLOW_PINGS: u32 = 5;
 /// After this time without an answer, other members are asked to ping. It includes making a new
 /// connection.
 const PROBE_RTT: Duration = Duration::from_millis(500);
 /// How many other members are asked to ping.
 const INDIRECT_PROBES: usize = 3;
-/// Time for a suspect to refute the suspicion: the report has to reach it, and its answer to come back.
+/// Time for a suspect to refute the suspicion: the report has to reach it, and its answer to come
+/// back.
 const SUSPICION: Duration = Duration::from_millis(1500);
 /// [`SUSPICION`] for large clusters.
 const SUSPICION_LARGE: Duration = Duration::from_secs(6);
@@ -83,7 +86,8 @@ pub(super) fn with_slow_pings(timer_kind: &TimerKind, after: Duration) -> Durati
     }
 }
 
-/// When a timer fires that is due `at`. Those of an idle member fire on the process's [beats](darner_service::beat), and so together.
+/// When a timer fires that is due `at`. Those of an idle member fire on the process's
+/// [beats](darner_service::beat), and so together.
 pub(super) fn on_beat(timer_kind: &TimerKind, at: Duration) -> Duration {
     match timer_kind {
         TimerKind::Heartbeat
@@ -113,8 +117,8 @@ pub(super) fn suspicion_time(members: usize) -> Duration {
     }
 }
 
-/// How often one member passes on an update. The next member on the ring always gets it, and with five
-/// transmissions 99 % of the others do.
+/// How often one member passes on an update. The next member on the ring always gets it, and with
+/// five transmissions 99 % of the others do.
 fn transmissions(members: usize) -> NonZeroU8 {
     let times = if members > SMALL_CLUSTER { 5 } else { 6 };
     NonZeroU8::new(times).unwrap_or(NonZeroU8::MIN)

@@ -1,13 +1,16 @@
-//! The connection slots of a listener. When all are taken, a new connection replaces the least useful
-//! one, so that clients which keep thousands of idle connections open do not lock others out. A
-//! connection is idle since something was last sent to it; that holds for any protocol, because a client that
-//! makes no complete request or reads nothing is sent nothing. A connection that is [in use](SlotInUse) is not replaced.
+//! The connection slots of a listener. When all are taken, a new connection replaces the least
+//! useful one, so that clients which keep thousands of idle connections open do not lock others
+//! out. A connection is idle since something was last sent to it; that holds for any protocol,
+//! because a client that makes no complete request or reads nothing is sent nothing. A connection
+//! that is [in use](SlotInUse) is not replaced.
 //!
-//! The limit of open files may be below the listeners' limits. So all listeners also share a [`FileBudget`].
+//! The limit of open files may be below the listeners' limits. So all listeners also share a
+//! [`FileBudget`].
 //!
-//! That budget gives idle connections half of the open files. The connection that is replaced is the longest idle one
-//! of the network with the most connections, so a proxy with many clients meets no limit per address. A mirror's
-//! response in progress and a member's gRPC connection are in use. In plain text every gRPC client counts as a member.
+//! That budget gives idle connections half of the open files. The connection that is replaced is
+//! the longest idle one of the network with the most connections, so a proxy with many clients
+//! meets no limit per address. A mirror's response in progress and a member's gRPC connection are
+//! in use. In plain text every gRPC client counts as a member.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -24,16 +27,16 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::PeerCaller;
 
-/// A connection that was sent nothing for this long is closed. Event streams send keep-alives, and gRPC
-/// servers ping their clients, several times within it.
+/// A connection that was sent nothing for this long is closed. Event streams send keep-alives, and
+/// gRPC servers ping their clients, several times within it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval of checks for such connections.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_CLOSING_TIME: Duration = Duration::from_millis(100);
 /// Files for a new connection, and for what its request opens.
 const FREED_AT_ONCE: usize = 8;
-/// The length of the text with which an HTTP/2 connection begins (RFC 9113, section 3.4). After it the server pings the
-/// client; after any other text it closes the connection.
+/// The length of the text with which an HTTP/2 connection begins (RFC 9113, section 3.4). After it
+/// the server pings the client; after any other text it closes the connection.
 const PREFACE_BYTES: usize = 24;
 
 /// The open files that the idle connections of several listeners may take together.
@@ -114,7 +117,8 @@ impl FileBudget {
         })
     }
 
-    /// Half of the process's limit. The rest is for connections in use, for the stores and for outgoing connections.
+    /// Half of the process's limit. The rest is for connections in use, for the stores and for
+    /// outgoing connections.
     pub(super) fn of_process() -> Arc<Self> {
         static BUDGET: LazyLock<Arc<FileBudget>> = LazyLock::new(|| {
             let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -123,7 +127,8 @@ impl FileBudget {
         BUDGET.clone()
     }
 
-    /// While idle connections have `limit` files or more, closes one of the listener where they have the most.
+    /// While idle connections have `limit` files or more, closes one of the listener where they
+    /// have the most.
     fn close_idle_from(&self, limit: usize, at_most: usize) {
         for _ in 0..at_most {
             if self.open.load(Ordering::Relaxed) < limit {
@@ -205,7 +210,8 @@ impl ConnectionSlots {
         })
     }
 
-    /// Waits a moment while many replaced connections are still open, so that a burst of new ones does not outrun them.
+    /// Waits a moment while many replaced connections are still open, so that a burst of new ones
+    /// does not outrun them.
     pub(super) async fn until_closed(&self) {
         let is_behind = || self.budget.closing.load(Ordering::Relaxed) > self.budget.limit / 8;
         let deadline = Instant::now() + MAX_CLOSING_TIME;
@@ -256,8 +262,8 @@ impl ConnectionSlots {
 }
 
 impl SlotTable {
-    /// Closes the longest idle connection of the network with the most connections, counting one from `newcomer`.
-    /// `None` if all are in use.
+    /// Closes the longest idle connection of the network with the most connections, counting one
+    /// from `newcomer`. `None` if all are in use.
     fn replace(&mut self, newcomer: Option<IpAddr>) -> Option<()> {
         let mut from = HashMap::new();
         for network in self.by.values().map(|holder| holder.from).chain(newcomer) {
@@ -345,8 +351,9 @@ impl ConnectionSlot {
         &self.usage
     }
 
-    /// Records the peer's identity. Connections of members are always in use. One without a certificate is closed after
-    /// [`IDLE_TIMEOUT`] even if it is used: joining takes only a moment.
+    /// Records the peer's identity. Connections of members are always in use. One without a
+    /// certificate is closed after [`IDLE_TIMEOUT`] even if it is used: joining takes only a
+    /// moment.
     pub(super) fn set_caller(&mut self, caller: &PeerCaller) {
         match caller {
             PeerCaller::Anonymous => self.counts_use = false,
@@ -402,8 +409,8 @@ fn milliseconds_since(start: Instant) -> u64 {
     u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The network that one client can choose its addresses from: the /64 of an IPv6 address, and an IPv4
-/// address itself.
+/// The network that one client can choose its addresses from: the /64 of an IPv6 address, and an
+/// IPv4 address itself.
 pub fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {

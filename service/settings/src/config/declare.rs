@@ -5,12 +5,13 @@
 //! first_byte_timeout: Duration = time(parse::nonzero_duration).or("10s"),
 //! ```
 //!
-//! This is a field of a struct, a key of the config file, and a row of the reference page. After `=` come a method of
-//! [`SettingKey`] for the type, and methods of [`TypedKey`], of which the last gives the default. Their arguments may use
-//! the earlier fields, which are `None` if they have no usable value.
+//! This is a field of a struct, a key of the config file, and a row of the reference page. After
+//! `=` come a method of [`SettingKey`] for the type, and methods of [`TypedKey`], of which the last
+//! gives the default. Their arguments may use the earlier fields, which are `None` if they have no
+//! usable value.
 //!
-//! A default that is no plain value is described at the end of the comment, after `Default: `. A comment that begins
-//! with `Has no effect` keeps its key out of the page.
+//! A default that is no plain value is described at the end of the comment, after `Default: `. A
+//! comment that begins with `Has no effect` keeps its key out of the page.
 
 use std::any::Any;
 use std::fmt::Display;
@@ -24,8 +25,8 @@ use super::value::{SettingItem, SettingValue, SettingsTable};
 use super::{DeclaredSetting, ProcessCommand, SettingKind, Sources, parse};
 use crate::values::Reading;
 
-/// Declares structs, each with a function `read` that takes a section and the parameters after the struct's name.
-/// `field as key` names the key if it differs from the field.
+/// Declares structs, each with a function `read` that takes a section and the parameters after the
+/// struct's name. `field as key` names the key if it differs from the field.
 macro_rules! settings {
     ($(
         $(#[$attribute:meta])*
@@ -41,7 +42,8 @@ macro_rules! settings {
         }
 
         impl $name {
-            /// Reads every key, so that all faults are noted. `None` if a field has no usable value.
+            /// Reads every key, so that all faults are noted. `None` if a field has no usable
+            /// value.
             pub(super) fn read(
                 section: &super::read::Section<'_>,
                 $($($parameter: $parameter_type),+)?

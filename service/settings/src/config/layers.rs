@@ -118,8 +118,8 @@ fn table_at_path(
     nested(path, SettingItem { value, origin })
 }
 
-/// Removes quotes and a carriage return around `value`, which some programs leave there when they read
-/// files with variables.
+/// Removes quotes and a carriage return around `value`, which some programs leave there when they
+/// read files with variables.
 fn unquoted(value: &str) -> &str {
     let value = value.trim();
     let within = |quote| {

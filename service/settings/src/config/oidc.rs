@@ -23,8 +23,8 @@ settings! {
         client_id: String = value(Text, name).part(),
         /// The client secret, if any.
         client_secret as client_secret_file: Option<Secret> = value(Path, parse::secret).optional(),
-        /// Console URL, such as `https://darner.example`. Register its `/oidc/callback` with the provider. Default:
-        /// required.
+        /// Console URL, such as `https://darner.example`. Register its `/oidc/callback` with the
+        /// provider. Default: required.
         public_url: String = value(Text, public_url).part(),
         /// Some providers need another scope for groups.
         scopes: Vec<String> = value(List, names).or(r#"["openid", "profile", "email"]"#),

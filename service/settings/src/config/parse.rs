@@ -412,8 +412,8 @@ fn probable_mistake(path: &str) -> Option<&'static str> {
     }
 }
 
-/// Replaces `~/` at the beginning with the home directory; only paths begin like this. A directory that is
-/// named `~` may hold data, so a path that exists as written is kept.
+/// Replaces `~/` at the beginning with the home directory; only paths begin like this. A directory
+/// that is named `~` may hold data, so a path that exists as written is kept.
 pub(super) fn expand_home(item: SettingItem, home: Option<&Path>) -> SettingItem {
     let (SettingValue::Raw(text) | SettingValue::Text(text), Some(home)) = (&item.value, home)
     else {
@@ -451,8 +451,8 @@ pub(super) fn log_format(item: &SettingItem) -> Result<LogFormat, String> {
     }
 }
 
-/// `{ zone = "a" }`, or `zone=a,rack=b` in a variable or flag. Labels without a value are dropped, so
-/// that a variable may be set from an unknown zone.
+/// `{ zone = "a" }`, or `zone=a,rack=b` in a variable or flag. Labels without a value are dropped,
+/// so that a variable may be set from an unknown zone.
 pub(super) fn labels(item: &SettingItem) -> Result<BTreeMap<String, String>, String> {
     let mut labels: BTreeMap<_, _> = match &item.value {
         SettingValue::Table(entries) => entries

@@ -1,5 +1,5 @@
-//! Reads settings from tables and collects faults. Every key that is read is a known setting; keys that
-//! remain unread are reported with a suggestion.
+//! Reads settings from tables and collects faults. Every key that is read is a known setting; keys
+//! that remain unread are reported with a suggestion.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

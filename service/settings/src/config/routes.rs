@@ -18,15 +18,15 @@ settings! {
     /// `[[route]]`
     #[derive(PartialEq, Eq)]
     struct RouteSettings {
-        /// `files.example.com`, `*.example.com` for subdomains, an IP address, or `*`. Without `:port`, ports 80 and
-        /// 443.
+        /// `files.example.com`, `*.example.com` for subdomains, an IP address, or `*`. Without
+        /// `:port`, ports 80 and 443.
         host: RouteHost = value(Text, host).required(),
         /// URL path; `*` matches anything.
         path: String = value(Text, path).or("*"),
         /// `swarm` (read once per cluster), `straight` (forward without sharing) or `refuse`.
         to: RouteTo = value(Text, to).required(),
-        /// Query parameters left out of the cache key; a trailing `*` matches anything. The host must still accept each
-        /// client's URL. Default: signatures of well-known storage services.
+        /// Query parameters left out of the cache key; a trailing `*` matches anything. The host
+        /// must still accept each client's URL. Default: signatures of well-known storage services.
         ignore_query: Vec<String> = value(List, names).or_empty(),
         /// Allows private networks and this machine.
         private: bool = boolean().or(false),

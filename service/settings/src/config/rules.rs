@@ -144,8 +144,9 @@ fn default_upstream_is_known(settings: &Settings, reader: &SettingsReader) {
     reader.fault_of("registry.default_upstream", message);
 }
 
-/// Clients may only send passwords where they cannot be intercepted, and only for known registries. With a manager, its
-/// rules may add registries later; the mirror reports those that are missing then.
+/// Clients may only send passwords where they cannot be intercepted, and only for known registries.
+/// With a manager, its rules may add registries later; the mirror reports those that are missing
+/// then.
 fn logins_are_safe(command: ProcessCommand, settings: &Settings, reader: &SettingsReader) {
     let registry = &settings.registry;
     let has_manager = command == ProcessCommand::Up || settings.manager.address.is_some();
@@ -279,7 +280,8 @@ fn listed_tokens(command: ProcessCommand, settings: &Settings, reader: &Settings
     }
 }
 
-/// A process that listens on a wildcard address advertises the one from which it reaches its manager, if it has one.
+/// A process that listens on a wildcard address advertises the one from which it reaches its
+/// manager, if it has one.
 fn wildcard_has_advertise(command: ProcessCommand, settings: &Settings, reader: &SettingsReader) {
     let (setting, listen) = ("pieces.advertise", settings.pieces.listen);
     let has_manager = settings.manager.address.is_some() || reader.is_bad("manager.address");

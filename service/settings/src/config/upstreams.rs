@@ -52,26 +52,27 @@ settings! {
     /// `[[upstream]]`
     #[derive(PartialEq, Eq)]
     struct UpstreamSettings(role: Role, sources: &Sources) {
-        /// Registry name as clients write it, or a wildcard such as `*.example.com`. `*` matches one label, or at the
-        /// start one or more; at least two labels must follow. `*` alone matches every registry. The most specific
-        /// entry applies.
+        /// Registry name as clients write it, or a wildcard such as `*.example.com`. `*` matches
+        /// one label, or at the start one or more; at least two labels must follow. `*` alone
+        /// matches every registry. The most specific entry applies.
         name: RegistryPattern = value(Text, parse::named).required(),
         // Valid, and without a trailing slash.
         /// `http[s]://host[:port][/prefix]`. `/v2/` is appended unless present, as in
-        /// `https://harbor.example/v2/hubproxy`. Not for wildcards, which use `https://` and the registry's name.
-        /// Default: required unless built in.
+        /// `https://harbor.example/v2/hubproxy`. Not for wildcards, which use `https://` and the
+        /// registry's name. Default: required unless built in.
         url: String = value(Text, parse::registry_url)
             .refused_if(is_pattern(&name), NOT_FOR_PATTERNS)
             .or_else(|section| default_url(section, &name)),
-        /// Lets a wildcard match registries in private networks. Exact names always may. Default: only ECR, Artifact
-        /// Registry and ACR.
+        /// Lets a wildcard match registries in private networks. Exact names always may. Default:
+        /// only ECR, Artifact Registry and ACR.
         private: Option<bool> = boolean().refused_if(!is_pattern(&name), ONLY_FOR_PATTERNS).optional(),
-        /// Up to four equivalent registries, tried in order before `url`, with backoff after failures. They never
-        /// receive clients' credentials or `username`, only the login for their own host from `credentials_file`,
-        /// `credential_helper` or `cloud_identity`.
+        /// Up to four equivalent registries, tried in order before `url`, with backoff after
+        /// failures. They never receive clients' credentials or `username`, only the login for
+        /// their own host from `credentials_file`, `credential_helper` or `cloud_identity`.
         mirrors: Vec<String> = value(List, mirrors).refused_if(is_pattern(&name), NOT_FOR_PATTERNS).or_empty(),
-        /// URL of a token service on another host, which then receives the mirror's own credentials. Public images and
-        /// clients' credentials work without it. Default: a built-in registry's own.
+        /// URL of a token service on another host, which then receives the mirror's own
+        /// credentials. Public images and clients' credentials work without it. Default: a built-in
+        /// registry's own.
         token_service: Option<String> = value(Text, parse::registry_url).optional(),
         /// CA certificates that replace the system's.
         ca_file: Option<PathBuf> = value(Path, authorities).optional(),
@@ -83,38 +84,41 @@ settings! {
             .optional(),
         /// For reading public content; they never replace a client's own right to read.
         credentials: Option<Credentials> = group(Credentials::read),
-        /// Docker `config.json` or Kubernetes `.dockerconfigjson`, which may name credential helpers. Reread on each
-        /// use.
+        /// Docker `config.json` or Kubernetes `.dockerconfigjson`, which may name credential
+        /// helpers. Reread on each use.
         credentials_file: Option<PathBuf> = value(Path, existing).optional(),
         /// Helper name without `docker-credential-`, such as `ecr-login`.
         credential_helper: Option<String> = value(Text, helper).optional(),
-        /// Authenticates to ECR, Artifact Registry or ACR with the pod's or machine's cloud identity. Not for
-        /// wildcards.
+        /// Authenticates to ECR, Artifact Registry or ACR with the pod's or machine's cloud
+        /// identity. Not for wildcards.
         cloud_identity: Option<CloudVariables> = value(Boolean, |item| cloud_identity(item, &name, sources)).or(false),
-        /// Private repositories that every client of this node may read with this entry's credentials: `["team/app",
-        /// "shared/*"]`. For `huggingface.co`: `team/model` or `datasets/team/data`. Not for wildcard registries.
+        /// Private repositories that every client of this node may read with this entry's
+        /// credentials: `["team/app", "shared/*"]`. For `huggingface.co`: `team/model` or
+        /// `datasets/team/data`. Not for wildcard registries.
         open_repositories: Vec<String> = value(List, |item| repository_patterns(item, &name))
             .refused_if(is_pattern(&name), NAME_IN_FULL)
             .or_empty(),
         /// Disables P2P sharing of private content, so every node reads it upstream.
         keep_private_on_node: bool = boolean().or(false),
-        /// How long a resolved tag is cached. With `"0s"` a pull sees every completed push. Missing tags are never
-        /// cached.
+        /// How long a resolved tag is cached. With `"0s"` a pull sees every completed push. Missing
+        /// tags are never cached.
         tag_ttl: Duration = time(parse::duration).or("0s"),
-        /// Limits how long stale tags are served in an outage, from the last pull or the last six-hourly check. Public content is
-        /// served by digest as long, and at least a day. Default: no limit for held images, and a day for models.
+        /// Limits how long stale tags are served in an outage, from the last pull or the last
+        /// six-hourly check. Public content is served by digest as long, and at least a day.
+        /// Default: no limit for held images, and a day for models.
         tag_stale: Option<Duration> = time(parse::duration).optional(),
-        /// How long cached public content is served, with a `Warning` header, after the registry last had it. Not for
-        /// registries that answer 404 for private content.
+        /// How long cached public content is served, with a `Warning` header, after the registry
+        /// last had it. Not for registries that answer 404 for private content.
         keep_removed: Duration = time(parse::long_duration).or("0s"),
-        /// The registry always has public images, identical for all accounts, so one anonymous tag check serves all
-        /// clients. Refusal of all anonymous requests counts as an outage, and images stay public. Default: `false`;
-        /// for `docker.io` `true`.
+        /// The registry always has public images, identical for all accounts, so one anonymous tag
+        /// check serves all clients. Refusal of all anonymous requests counts as an outage, and
+        /// images stay public. Default: `false`; for `docker.io` `true`.
         public_registry: bool = boolean().or_else(|_| name.as_ref().map(is_public_registry)),
-        /// Connections to this registry and its storage. Large layers get five eighths, and use several only if faster.
-        /// Default: `64`; for a seed `128`.
+        /// Connections to this registry and its storage. Large layers get five eighths, and use
+        /// several only if faster. Default: `64`; for a seed `128`.
         max_connections: usize = number(1..=MAX_CONNECTIONS).or_else(|_| Some(default_connections(role))),
-        /// The registry is unreachable if no address accepts TCP within this time, excluding DNS and TLS.
+        /// The registry is unreachable if no address accepts TCP within this time, excluding DNS
+        /// and TLS.
         connect_timeout: Duration = time(parse::nonzero_duration).or("3s"),
     }
 
@@ -305,8 +309,8 @@ fn check_open_repositories(upstream: &UpstreamSettings, section: &Section<'_>) {
     }
 }
 
-/// Names of repositories of `registry` with `*`. One that could match nothing is refused. The hub takes its names in any
-/// case, so those are returned in lower case.
+/// Names of repositories of `registry` with `*`. One that could match nothing is refused. The hub
+/// takes its names in any case, so those are returned in lower case.
 fn repository_patterns(
     item: &SettingItem,
     registry: &Option<RegistryPattern>,

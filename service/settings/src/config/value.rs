@@ -55,8 +55,8 @@ impl SettingItem {
         }
     }
 
-    /// Parses the text of a variable or flag that is written like a TOML list or table. All values in
-    /// it keep the origin of the text.
+    /// Parses the text of a variable or flag that is written like a TOML list or table. All values
+    /// in it keep the origin of the text.
     pub(super) fn expanded(self) -> Result<Self, String> {
         let text = match &self.value {
             SettingValue::Raw(text) if is_composed(text.trim()) => text.trim(),

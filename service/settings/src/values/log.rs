@@ -1,4 +1,5 @@
-//! Log filters. The library takes every word that is not one of its levels for a module, and then logs nothing else.
+//! Log filters. The library takes every word that is not one of its levels for a module, and then
+//! logs nothing else.
 
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 

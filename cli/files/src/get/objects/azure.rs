@@ -1,4 +1,5 @@
-//! A container of Azure's blob storage. The account's key signs, or a delegation key that Azure issues for an identity.
+//! A container of Azure's blob storage. The account's key signs, or a delegation key that Azure
+//! issues for an identity.
 
 mod signing;
 

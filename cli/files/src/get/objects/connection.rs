@@ -1,5 +1,5 @@
-//! The HTTP client of the storage library. It records the status of each response, which the library's errors contain
-//! only as text, and removes names from listings that the library rejects.
+//! The HTTP client of the storage library. It records the status of each response, which the
+//! library's errors contain only as text, and removes names from listings that the library rejects.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -19,7 +19,8 @@ use super::{rejected, s3};
 type RequestEdit = dyn Fn(&mut HttpRequest) + Send + Sync;
 
 tokio::task_local! {
-    /// The responses to the running call. Calls that run at the same time share the library's client.
+    /// The responses to the running call. Calls that run at the same time share the library's
+    /// client.
     static RESPONSES: RefCell<StorageResponses>;
 }
 

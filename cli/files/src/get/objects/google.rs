@@ -1,10 +1,11 @@
 //! A bucket of Google's storage.
 //!
-//! A service account's key signs in this process. Without a key, Google's IAM service signs, if the account may use it.
-//! Most workloads may not, and a person's login never can. These read with their token.
+//! A service account's key signs in this process. Without a key, Google's IAM service signs, if the
+//! account may use it. Most workloads may not, and a person's login never can. These read with
+//! their token.
 //!
-//! Credential files for federation or impersonation are refused. Google marks every object that is not public as `private`,
-//! so only `no-store` keeps an object from being shared.
+//! Credential files for federation or impersonation are refused. Google marks every object that is
+//! not public as `private`, so only `no-store` keeps an object from being shared.
 
 use object_store::client::HttpRequest;
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};

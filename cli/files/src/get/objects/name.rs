@@ -1,10 +1,12 @@
-//! The name of an object as users write it, and the URL that stands for it within this command. Pure.
+//! The name of an object as users write it, and the URL that stands for it within this command.
+//! Pure.
 //!
-//! The clouds' tools take a key literally, so the name is not parsed as a URL: that would decode `%`, end the key at `#`
-//! or `?`, and resolve `..`. In the URL the key is percent-encoded, and the query is empty or names the version.
+//! The clouds' tools take a key literally, so the name is not parsed as a URL: that would decode
+//! `%`, end the key at `#` or `?`, and resolve `..`. In the URL the key is percent-encoded, and the
+//! query is empty or names the version.
 //!
-//! A key is refused if it has `//`, a control character, or `.` or `..` between slashes. A name that ends in `/` needs
-//! `--recursive`, which takes only live objects.
+//! A key is refused if it has `//`, a control character, or `.` or `..` between slashes. A name
+//! that ends in `/` needs `--recursive`, which takes only live objects.
 
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
@@ -64,7 +66,8 @@ impl ObjectVersion {
         Some(Self { kind, id })
     }
 
-    /// Whether a response has this version. A storage without versions ignores the parameter, and sends the live object.
+    /// Whether a response has this version. A storage without versions ignores the parameter, and
+    /// sends the live object.
     pub(in crate::get) fn is_confirmed_by(&self, headers: &reqwest::header::HeaderMap) -> bool {
         self.kind.header.is_none_or(|name| match headers.get(name) {
             Some(found) => *found == *self.id,

@@ -1,19 +1,21 @@
-//! Finds names in a storage's listing that the library rejects, such as `a//b`. A single one would make it reject the
-//! whole listing, so they are removed first and reported to the user. Pure.
+//! Finds names in a storage's listing that the library rejects, such as `a//b`. A single one would
+//! make it reject the whole listing, so they are removed first and reported to the user. Pure.
 
 use object_store::path::Path;
 use quick_xml::Reader;
 use quick_xml::escape::unescape;
 use quick_xml::events::Event;
 
-/// The XML elements of objects and folders in the listings of all storages, each with the element of its name.
+/// The XML elements of objects and folders in the listings of all storages, each with the element
+/// of its name.
 const ENTRIES: [(&str, &str); 4] = [
     ("Contents", "Key"),
     ("CommonPrefixes", "Prefix"),
     ("Blob", "Name"),
     ("BlobPrefix", "Name"),
 ];
-/// Azure percent-encodes a name that XML cannot hold. The library would take that for the name of another blob.
+/// Azure percent-encodes a name that XML cannot hold. The library would take that for the name of
+/// another blob.
 const ENCODED_NAME: &str = "<Name Encoded=\"true\"";
 
 /// Returns the listing without the rejected names, and these names.

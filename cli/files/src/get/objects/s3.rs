@@ -82,7 +82,8 @@ impl S3Bucket {
         signed.await.map(ObjectRequest::signed)
     }
 
-    /// Takes the refusal of a `signed` URL. Returns whether a new signature would be for another region.
+    /// Takes the refusal of a `signed` URL. Returns whether a new signature would be for another
+    /// region.
     pub(super) async fn follow_region(&mut self, signed: &Url, refusal: &RefusingResponse) -> bool {
         if self.named_region.is_none() && may_name_region(refusal.status) {
             let mut region = named_region(&refusal.headers, &refusal.start);

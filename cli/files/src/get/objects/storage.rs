@@ -1,4 +1,5 @@
-//! The bucket that a command reads. It is opened once, so that credentials are kept while they are valid.
+//! The bucket that a command reads. It is opened once, so that credentials are kept while they are
+//! valid.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -20,8 +21,8 @@ use super::google::GoogleBucket;
 use super::s3::S3Bucket;
 use super::{ObjectRequest, ObjectVersion};
 
-/// How long a signed URL is valid. A large file can take this long from a slow storage, and every participating node
-/// reads with it.
+/// How long a signed URL is valid. A large file can take this long from a slow storage, and every
+/// participating node reads with it.
 pub(super) const SIGNED_URL_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 /// With the library's ten retries, a machine without credentials takes a minute to say so.
 const MAX_RETRIES: usize = 4;
@@ -88,7 +89,8 @@ impl Objects {
     ) -> Result<Vec<ListingEntry>, GetError> {
         let prefix = key(directory)?;
         let (listed, responses) = loop {
-            // The bucket is not locked during the request, so that several directories can be listed at once.
+            // The bucket is not locked during the request, so that several directories can be
+            // listed at once.
             let client = self.bucket(directory).await?.client();
             let listing = client.list_with_delimiter(Some(&prefix));
             let (listed, mut responses) = with_responses(listing).await;
@@ -107,7 +109,8 @@ impl Objects {
         Ok(all.chain(rejected).collect())
     }
 
-    /// Takes the refusal of a `signed` URL. Returns whether a new request would be for another region.
+    /// Takes the refusal of a `signed` URL. Returns whether a new request would be for another
+    /// region.
     pub(in crate::get) async fn follow_region(
         &self,
         signed: &Url,
@@ -209,7 +212,8 @@ pub(super) fn signing_options(version: Option<&ObjectVersion>) -> SignedUrlOptio
     SignedUrlOptions::new().with_query(version.map(|version| (version.kind.parameter, &version.id)))
 }
 
-/// The entries of a listing, without the empty objects that consoles and other tools make to mark folders.
+/// The entries of a listing, without the empty objects that consoles and other tools make to mark
+/// folders.
 fn entries(directory: &Url, prefix: &Path, listed: &ListResult) -> Vec<ListingEntry> {
     let parents = listed.objects.iter().map(|object| object.location.as_ref());
     let parents = parents.flat_map(|key| key.match_indices('/').map(move |(at, _)| &key[..at]));
@@ -271,7 +275,8 @@ fn storage_error(error: &object_store::Error) -> GetError {
     })
 }
 
-/// Whether the user chose an endpoint without TLS. The library signs URLs for it, but would refuse to list it.
+/// Whether the user chose an endpoint without TLS. The library signs URLs for it, but would refuse
+/// to list it.
 pub(super) fn is_plain(endpoint: Option<String>) -> bool {
     endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
 }

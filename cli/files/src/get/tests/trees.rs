@@ -161,7 +161,8 @@ async fn a_file_that_changed_within_the_second_of_its_download_is_fetched_again(
     assert_eq!(last.header("if-modified-since"), DATE);
 }
 
-/// A mirror's view of a model whose description names `siblings`, and whose tree has the file `weights`.
+/// A mirror's view of a model whose description names `siblings`, and whose tree has the file
+/// `weights`.
 fn hub(siblings: &'static [&str]) -> MockServer {
     MockServer::start(move |request| {
         let body = if request.path.contains("/revision/") {

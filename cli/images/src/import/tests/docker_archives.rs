@@ -11,7 +11,8 @@ fn config() -> String {
     )
 }
 
-/// `layer` is the path and the content of the image's layer. The archive also has the plain layer as `b/layer.tar`.
+/// `layer` is the path and the content of the image's layer. The archive also has the plain layer
+/// as `b/layer.tar`.
 fn saved(config_path: &str, layer: (&str, &[u8])) -> TestFiles {
     let list = json!([{ "Config": config_path, "RepoTags": ["app", "r.example/app:1"], "Layers": [layer.0] }]);
     vec![

@@ -1,4 +1,5 @@
-//! Closes ports for pieces with iptables, in the network namespace that `e2e/alone` gives the tests.
+//! Closes ports for pieces with iptables, in the network namespace that `e2e/alone` gives the
+//! tests.
 
 use std::process::Command;
 

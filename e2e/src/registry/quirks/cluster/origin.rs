@@ -110,7 +110,8 @@ impl Origin {
         }
     }
 
-    /// Pushes a tiny image and pulls it through `mirror`, so that the cluster has connections, and knows the tag.
+    /// Pushes a tiny image and pulls it through `mirror`, so that the cluster has connections, and
+    /// knows the tag.
     pub async fn warm_up(&self, mirror: &Darner) -> Result<()> {
         let image = content::image(&self.content, "old", &[1000], "v1");
         self.client(Some(mirror))?.pull(&image).await.map(drop)
@@ -133,7 +134,8 @@ impl Origin {
         self.blob_bytes.swap(0, Ordering::Relaxed)
     }
 
-    /// Gets and checks the content, through `mirror` or directly. The files are the blobs of `image`.
+    /// Gets and checks the content, through `mirror` or directly. The files are the blobs of
+    /// `image`.
     pub async fn pull(&self, image: &TestImage, mirror: Option<&Darner>) -> Result<()> {
         let base = mirror.map(|mirror| mirror.url("registry")).transpose()?;
         let http = reqwest::Client::builder().no_proxy().build()?;

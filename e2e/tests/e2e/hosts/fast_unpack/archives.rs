@@ -32,7 +32,8 @@ pub(super) struct LayerDice {
     /// Whether to add entries that builders do not write, and that containerd may refuse too.
     is_unusual: bool,
     is_base: bool,
-    /// Set for erofs, whose layers mostly have an entry for each directory: those that have one so far.
+    /// Set for erofs, whose layers mostly have an entry for each directory: those that have one so
+    /// far.
     listed: Option<BTreeSet<String>>,
     /// Decides on links with `..` after another link.
     dots: std::vec::IntoIter<u8>,
@@ -144,7 +145,8 @@ impl LayerDice {
         Ok(GeneratedLayer::compressed(&tar, packed))
     }
 
-    /// `up` leads to `/deep/etc` for Linux, and to `/etc` if `..` only removes a name. Its use may be in this layer or a higher one.
+    /// `up` leads to `/deep/etc` for Linux, and to `/etc` if `..` only removes a name. Its use may
+    /// be in this layer or a higher one.
     fn add_dots_after_link(&mut self, builder: &mut Builder<Vec<u8>>) -> Result<()> {
         let [has_links, used_by] = [(); 2].map(|()| self.dots.next().unwrap_or(0));
         if has_links < 100 {
@@ -191,7 +193,8 @@ impl LayerDice {
         ];
         let kind = self.pick(&kinds[usize::from(names.is_empty())..]);
         let whiteout = format!(".wh.{}", builder.get_ref().len());
-        // Darner leaves most base layers with this whiteout to containerd, and then all layers above.
+        // Darner leaves most base layers with this whiteout to containerd, and then all layers
+        // above.
         let opaque =
             if self.is_base && self.bytes.next() > Some(30) || is_in_root && self.spares_erofs() {
                 "g"

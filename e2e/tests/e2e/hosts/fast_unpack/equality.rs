@@ -1,4 +1,5 @@
-//! Two containerds pull the same random images, one of them with fast unpacking. Both must fail, or have equal snapshots.
+//! Two containerds pull the same random images, one of them with fast unpacking. Both must fail, or
+//! have equal snapshots.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,7 +29,8 @@ pub(super) fn describe(path: &Path, name: &Path, lines: &mut BTreeSet<String>) -
         .split(|&byte| byte == 0)
         .filter(|key| !key.is_empty())
     {
-        // Linux shows no value of a user's attribute on a link or a device, although EROFS stores it.
+        // Linux shows no value of a user's attribute on a link or a device, although EROFS stores
+        // it.
         let length = match rustix::fs::lgetxattr(path, key, &mut value[..]) {
             Err(rustix::io::Errno::NODATA) if !about.is_file() && !about.is_dir() => 0,
             length => length?,

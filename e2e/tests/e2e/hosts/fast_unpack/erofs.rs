@@ -1,5 +1,6 @@
-//! With the erofs snapshotter, two containerds pull the same random images, one of them with fast unpacking. Both must fail, or
-//! have layers that `fsck.erofs` judges alike and that the kernel shows alike.
+//! With the erofs snapshotter, two containerds pull the same random images, one of them with fast
+//! unpacking. Both must fail, or have layers that `fsck.erofs` judges alike and that the kernel
+//! shows alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ use super::archives::LayerDice;
 use super::equality::{check_equal, describe};
 use super::node::{UnpackingNode, start_containerd};
 
-/// The second setting makes the CRI pull without the transfer service, which would need a table of its own.
+/// The second setting makes the CRI pull without the transfer service, which would need a table of
+/// its own.
 const EROFS: &str = "containerd.snapshotter = 'erofs'\nmax_concurrent_downloads = 4";
 
 /// By the numbers of their snapshots, which grow from layer to layer.
@@ -58,7 +60,8 @@ async fn pull_and_describe(
     for (number, (_, file)) in (1..).zip(new) {
         let mut check = host.command("fsck.erofs")?;
         check.arg("--extract").arg(&file);
-        // mkfs.erofs turns a whiteout without a name into a damaged directory. Darner leaves that layer to it.
+        // mkfs.erofs turns a whiteout without a name into a damaged directory. Darner leaves that
+        // layer to it.
         if process::run(check).await.is_err() {
             lines.insert(format!("layer {number} is damaged"));
             continue;

@@ -1,5 +1,6 @@
-//! Seeded histories: a node pulls images with shared layers at once, while the registry pauses and processes are killed. Each
-//! runs with fast unpacking and without. Each image must export, the files must be equal, and the registry's bytes and the disk's peak nearly so.
+//! Seeded histories: a node pulls images with shared layers at once, while the registry pauses and
+//! processes are killed. Each runs with fast unpacking and without. Each image must export, the
+//! files must be equal, and the registry's bytes and the disk's peak nearly so.
 //! `DARNER_HISTORY_SEED` selects one history.
 
 use std::cell::Cell;
@@ -168,8 +169,9 @@ impl History {
                     match disturbance {
                         Disturbance::RegistryPauses => upstream.pause(Duration::from_secs(3)),
                         Disturbance::MirrorIsKilled => {
-                            // While containerd restarts, the mirror downloads on. A kill right afterwards costs that lead,
-                            // with the option or without it, so the restart's duration would decide the comparison.
+                            // While containerd restarts, the mirror downloads on. A kill right
+                            // afterwards costs that lead, with the option or without it, so the
+                            // restart's duration would decide the comparison.
                             let content =
                                 containerd.root().join("io.containerd.content.v1.content");
                             wait::until_true("containerd to catch up", || {

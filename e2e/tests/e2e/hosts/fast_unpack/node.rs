@@ -197,7 +197,8 @@ impl UnpackingNode {
         for list in ["leases ls", "snapshots ls"] {
             self.wait_for_lines(list, "darner-fast-unpack", 0).await?;
         }
-        // After a crash of containerd, the lease of its dead pull keeps an empty ingest until it expires.
+        // After a crash of containerd, the lease of its dead pull keeps an empty ingest until it
+        // expires.
         wait::until("no ingest with bytes", async || {
             let ingests = ctr(&self.containerd, "content active").await.ok()?;
             let mut sizes = ingests
@@ -209,7 +210,8 @@ impl UnpackingNode {
         .await
     }
 
-    /// Checks the layers that the mirror has counted as unpacked, and as left to containerd for `reason`.
+    /// Checks the layers that the mirror has counted as unpacked, and as left to containerd for
+    /// `reason`.
     pub(super) async fn check_counts(&self, unpacked: u32, left: u32, reason: &str) -> Result<()> {
         let metrics = self.mirror.metrics().await?;
         let counts = [

@@ -1,4 +1,5 @@
-//! The settings that `darner setup` prints for Docker's private images make three hosts share one copy.
+//! The settings that `darner setup` prints for Docker's private images make three hosts share one
+//! copy.
 
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, wait_for_nodes};
 use darner_e2e::registry::upstream::TestUpstreamAuth;

@@ -4,7 +4,8 @@ use darner_e2e::commands::operator::{run_darner, run_json};
 
 use super::*;
 
-/// Opens the folded form with this field, so that it can be filled in. Other forms have the same button.
+/// Opens the folded form with this field, so that it can be filled in. Other forms have the same
+/// button.
 async fn unfold(browser: &mut Browser, field: &str) -> Result<()> {
     let only = format!(
         "document.querySelectorAll('details').forEach((one) => one.querySelector('{field}') ? one.open = true : one.remove())"

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Loads a page until the first element that `selector` finds has `part`: nodes report every few seconds.
+/// Loads a page until the first element that `selector` finds has `part`: nodes report every few
+/// seconds.
 async fn open_until(browser: &mut Browser, url: &str, selector: &str, part: &str) -> Result<()> {
     let shown = wait::until(part, async || {
         tokio::time::sleep(std::time::Duration::from_millis(300)).await;

@@ -5,7 +5,8 @@ use darner_e2e::process::TestProcess;
 
 use super::*;
 
-/// The demo rolls out one version after the other, so a slow browser sees each of these in a later one.
+/// The demo rolls out one version after the other, so a slow browser sees each of these in a later
+/// one.
 const SIGHTS: [(&str, &str); 4] = [
     (
         "two zones",

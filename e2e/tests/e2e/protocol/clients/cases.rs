@@ -6,7 +6,8 @@ use darner_e2e::registry::upstream::NAME;
 
 /// A registry that asks for a password.
 pub(super) const BASIC: &str = "basic.test";
-/// A registry with token auth that gives anonymous tokens for some repositories. Docker daemons see it as Docker Hub.
+/// A registry with token auth that gives anonymous tokens for some repositories. Docker daemons see
+/// it as Docker Hub.
 pub(super) const TOKEN: &str = "token.test";
 /// A registry whose blobs are at another host.
 pub(super) const ELSEWHERE: &str = "elsewhere.test";
@@ -111,8 +112,8 @@ pub(super) const ALL_UP: [Case; 11] = [
         Outcome::Pulled,
     )),
 ];
-/// With the registries down, the mirror serves public content. It asks for a password itself, and serves private
-/// content by digest to clients whose password the registry accepted earlier.
+/// With the registries down, the mirror serves public content. It asks for a password itself, and
+/// serves private content by digest to clients whose password the registry accepted earlier.
 pub(super) const UPSTREAM_DOWN: [Case; 6] = [
     public("upstream down: public", NAME, false),
     public("upstream down: public, by digest", NAME, true),

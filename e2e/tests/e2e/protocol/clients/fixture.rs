@@ -100,7 +100,8 @@ impl ClientsFixture {
         Ok(())
     }
 
-    /// Writes a `registries.conf` with all registries and the mirror, for Podman, Buildah and skopeo.
+    /// Writes a `registries.conf` with all registries and the mirror, for Podman, Buildah and
+    /// skopeo.
     pub(super) fn registries_conf(&self, scene: &Scene) -> Result<std::path::PathBuf> {
         let mirror = self.mirror.address("registry")?;
         let mut text = String::new();
@@ -117,7 +118,8 @@ impl ClientsFixture {
         Ok(path)
     }
 
-    /// Writes logins under the registries' own addresses, where Podman, Buildah and skopeo look them up.
+    /// Writes logins under the registries' own addresses, where Podman, Buildah and skopeo look
+    /// them up.
     pub(super) fn logins(&self, scene: &Scene) -> Result<LoginFiles> {
         let urls = self.registries().map(|(_, url)| url);
         let hosts = urls.iter().map(|url| url.trim_start_matches("http://"));

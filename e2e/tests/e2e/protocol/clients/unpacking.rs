@@ -1,4 +1,5 @@
-//! `darner preheat --unpack` with `darner unpacker` and real runtimes. The mirror has no credentials of its own.
+//! `darner preheat --unpack` with `darner unpacker` and real runtimes. The mirror has no
+//! credentials of its own.
 
 use std::process::Command;
 

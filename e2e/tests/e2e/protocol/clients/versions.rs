@@ -19,7 +19,8 @@ use super::fixture::ClientsFixture;
 pub(super) struct Client {
     pub(super) name: String,
     pub(super) runtime: TestRuntime,
-    /// Whether the client sends credentials to the mirror. If not, it bypasses the mirror for private content.
+    /// Whether the client sends credentials to the mirror. If not, it bypasses the mirror for
+    /// private content.
     pub(super) sends_credentials: bool,
     /// How the client recovers when the mirror is killed during a pull.
     pub(super) recovers: Recovers,

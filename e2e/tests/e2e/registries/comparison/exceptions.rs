@@ -1,4 +1,5 @@
-//! Counts the pulls that the judge excuses, and fails a run in which an exception has become more common.
+//! Counts the pulls that the judge excuses, and fails a run in which an exception has become more
+//! common.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,7 +8,8 @@ use anyhow::{Result, ensure};
 
 /// The pulls of one shape of nodes from which the shares were measured.
 const MEASURED_PULLS: f64 = 1000.0;
-/// A history that needs an exception often needs it again. That multiplies the variance of a count by about this much.
+/// A history that needs an exception often needs it again. That multiplies the variance of a count
+/// by about this much.
 const CLUSTERING: f64 = 4.0;
 /// The share that an exception may have although the measurement missed it.
 const UNSEEN_SHARE: f64 = 3.0 / MEASURED_PULLS;
@@ -41,7 +43,8 @@ pub(super) enum RuleException {
 }
 
 impl RuleException {
-    /// The pulls in a thousand that need it with `DARNER_RANDOM_RUNS=144`, for the shape of nodes with the most.
+    /// The pulls in a thousand that need it with `DARNER_RANDOM_RUNS=144`, for the shape of nodes
+    /// with the most.
     fn measured_share(self) -> u32 {
         match self {
             Self::AnonymousView => 15,
@@ -61,7 +64,8 @@ impl RuleException {
         }
     }
 
-    /// The most uses in this many pulls: the measured share, and four standard deviations of this run and the measurement.
+    /// The most uses in this many pulls: the measured share, and four standard deviations of this
+    /// run and the measurement.
     fn bound(self, pulls: u32) -> u32 {
         let pulls = f64::from(pulls);
         let share = f64::from(self.measured_share()) / 1000.0;

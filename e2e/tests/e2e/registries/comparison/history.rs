@@ -26,7 +26,8 @@ pub(super) const PARTS: usize = 3;
 /// Large enough to be shared if it is private.
 const LAYER_SIZE: usize = 40 << 10;
 
-/// A fault needs several events that meet, which even chances seldom bring together. So each history prefers one subject.
+/// A fault needs several events that meet, which even chances seldom bring together. So each
+/// history prefers one subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HistorySubject {
     Views,
@@ -39,7 +40,8 @@ enum HistorySubject {
     Anything,
 }
 
-/// Their number has no common factor with the number of shapes, so that seeds in a row meet all pairs.
+/// Their number has no common factor with the number of shapes, so that seeds in a row meet all
+/// pairs.
 const SUBJECTS: [HistorySubject; 8] = [
     HistorySubject::Views,
     HistorySubject::Tenants,
@@ -58,7 +60,8 @@ pub(super) struct DrawnPull {
     pub(super) style: RuntimeStyle,
     pub(super) repository: &'static str,
     pub(super) name: Wanted,
-    /// Requested in place of the image's content, with the credential that resolving the name has earned.
+    /// Requested in place of the image's content, with the credential that resolving the name has
+    /// earned.
     pub(super) instead: Option<Wanted>,
 }
 
@@ -325,7 +328,8 @@ fn draw_registry(
             ..RegistryState::default()
         };
     }
-    // The operator must not set it for a registry that has a virtual repository, or nothing for anonymous clients.
+    // The operator must not set it for a registry that has a virtual repository, or nothing for
+    // anonymous clients.
     let public_registry = subject != HistorySubject::Views
         && !(scheme == Passwords && state.challenges_all)
         && random.percent(25);
@@ -416,7 +420,8 @@ impl HistoryDrawing {
         self.random.pick(&own).1
     }
 
-    /// Events of the subject at one mirror: a client pulls a new image, the registry changes, and a client comes back.
+    /// Events of the subject at one mirror: a client pulls a new image, the registry changes, and a
+    /// client comes back.
     fn sequence(&mut self) -> Vec<HistoryEvent> {
         use HistoryEvent::{Change, Pull};
         let DrawnPull {
@@ -477,7 +482,8 @@ impl HistoryDrawing {
         events
     }
 
-    /// The registry or a part of it fails. A tag moves meanwhile, and again just after the failure has ended.
+    /// The registry or a part of it fails. A tag moves meanwhile, and again just after the failure
+    /// has ended.
     fn failure_that_ends(&mut self) -> Vec<HistoryEvent> {
         use HistoryEvent::{Change, Pull};
         let (
@@ -580,7 +586,8 @@ impl HistoryDrawing {
         pull
     }
 
-    /// Harbor refuses this pull as it refuses all pulls when its database is down. A node must not take it for an outage.
+    /// Harbor refuses this pull as it refuses all pulls when its database is down. A node must not
+    /// take it for an outage.
     fn pull_from_unknown_project(&mut self) -> HistoryEvent {
         HistoryEvent::Pull(DrawnPull {
             repository: UNKNOWN,

@@ -1,12 +1,14 @@
-//! Decides whether a pull through Darner was right. Pure: it reads the registry's state and log, and the times in
-//! them. It names each [`RuleException`] that a pull needs, and allows none beyond the lifetime that the docs promise.
+//! Decides whether a pull through Darner was right. Pure: it reads the registry's state and log,
+//! and the times in them. It names each [`RuleException`] that a pull needs, and allows none beyond
+//! the lifetime that the docs promise.
 //!
-//! - **Answers.** While the registry answers, a client gets what the registry gives that client for that request: the same
-//!   digest, or the same refusal with its reason. Only silence, 5xx and 429 are outages.
-//! - **Requests.** A pull costs the registry no more requests than without Darner, apart from the cluster's one read of each
-//!   layer. A check of a name costs one more at most. A refusal costs two more at most, and no `GET` of a manifest;
-//!   [`unavoidable_requests`] come on top.
-//!   A pull may exceed that by [`LEARNING_REQUESTS`] if the same pull keeps to it when it is repeated.
+//! - **Answers.** While the registry answers, a client gets what the registry gives that client for
+//!   that request: the same digest, or the same refusal with its reason. Only silence, 5xx and 429
+//!   are outages.
+//! - **Requests.** A pull costs the registry no more requests than without Darner, apart from the
+//!   cluster's one read of each layer. A check of a name costs one more at most. A refusal costs
+//!   two more at most, and no `GET` of a manifest; [`unavoidable_requests`] come on top. A pull may
+//!   exceed that by [`LEARNING_REQUESTS`] if the same pull keeps to it when it is repeated.
 
 mod tests;
 
@@ -42,17 +44,19 @@ const DOWN_FOR: Duration = Duration::from_secs(1);
 /// A lifetime begins when a node has the response, which is later than the registry's log says.
 pub(super) const DELIVERY: Duration = Duration::from_secs(10);
 
-/// What a node and the repository's owner may spend to learn its challenge and the anonymous answer, after a start or a change.
+/// What a node and the repository's owner may spend to learn its challenge and the anonymous
+/// answer, after a start or a change.
 const LEARNING_REQUESTS: usize = 10;
 
 /// `/v2/` and a token, and then three manifests with a token each.
 const PROBE_REQUESTS: usize = 8;
 
-/// What nodes may ask anonymously about a refused name that could be public: three requests, each with a new token. A refused
-/// token would be refused again after the repository has turned public.
+/// What nodes may ask anonymously about a refused name that could be public: three requests, each
+/// with a new token. A refused token would be refused again after the repository has turned public.
 const ANONYMOUS_CHECKS: usize = 6;
-/// A manifest's digest may take four requests, each with a token. Without seeds the owner asks, and the node verifies its refusal.
-/// That happens for the runtime's `HEAD` before the challenge, and again for the one after it.
+/// A manifest's digest may take four requests, each with a token. Without seeds the owner asks, and
+/// the node verifies its refusal. That happens for the runtime's `HEAD` before the challenge, and
+/// again for the one after it.
 const ANONYMOUS_CHECKS_OF_DIGEST: usize = 8;
 
 /// A request through the mirror, and the registry's answers to the same request.
@@ -109,9 +113,11 @@ pub(super) struct PullJudge {
     read_layers: HashSet<(String, Digest)>,
     /// The images that a client has got whole.
     pulled: HashSet<Digest>,
-    /// The positions in the log of requests for other repositories than their pull's. They are a probe's, which withdraws nothing.
+    /// The positions in the log of requests for other repositories than their pull's. They are a
+    /// probe's, which withdraws nothing.
     probes: HashSet<usize>,
-    /// The node, repository and name of each public image that was pulled since the registry's content last changed.
+    /// The node, repository and name of each public image that was pulled since the registry's
+    /// content last changed.
     held: Vec<(String, String, Wanted)>,
 }
 
@@ -166,7 +172,8 @@ impl ComparedPull<'_> {
         &self.log[self.start..]
     }
 
-    /// The recent failures of any node whose end this node has not seen before this pull. It may back off for them.
+    /// The recent failures of any node whose end this node has not seen before this pull. It may
+    /// back off for them.
     fn open_failures(&self) -> impl Iterator<Item = &RegistryLogEntry> {
         let entries = self.log.iter().enumerate();
         let failures = entries.filter(|(_, entry)| {
@@ -179,7 +186,8 @@ impl ComparedPull<'_> {
         open.map(|(_, failure)| failure)
     }
 
-    /// Whether a failure may stand in for the answer to `requester`: one of this pull, or a `Retry-After` that still holds.
+    /// Whether a failure may stand in for the answer to `requester`: one of this pull, or a
+    /// `Retry-After` that still holds.
     fn may_back_off(&self, requester: Requester) -> bool {
         self.open_failures().any(|failure| match failure.status {
             Some(429) => {
@@ -204,8 +212,8 @@ impl ComparedPull<'_> {
         })
     }
 
-    /// Whether the registry has failed the step's credential in this pull. The direct pull sends none to a repository that has just
-    /// turned public, while a node still repeats its challenge.
+    /// Whether the registry has failed the step's credential in this pull. The direct pull sends
+    /// none to a repository that has just turned public, while a node still repeats its challenge.
     fn has_credential_failed(&self, step: &RuntimeStep) -> bool {
         self.open_failures().any(|failure| {
             failure.time >= self.began
@@ -231,7 +239,8 @@ impl ComparedPull<'_> {
         })
     }
 
-    /// What the registry has given to the credential of this step within `lifetime`, in its repository.
+    /// What the registry has given to the credential of this step within `lifetime`, in its
+    /// repository.
     fn given<'a>(
         &'a self,
         step: &'a RuntimeStep,
@@ -351,8 +360,8 @@ impl PullJudge {
     ) -> Result<Option<RuleException>, String> {
         let ComparedStep { step, direct, .. } = compared;
         let (request, reply) = (&step.request, &step.reply);
-        // A runtime sends its credentials only after a challenge. It must get one for a `HEAD` of a manifest, unless the
-        // registry is known to show all clients the same.
+        // A runtime sends its credentials only after a challenge. It must get one for a `HEAD` of a
+        // manifest, unless the registry is known to show all clients the same.
         let may_be_anonymous = reply.authorization.is_none()
             && (pull.public_registry || request.method == Method::GET);
         let is_anonymous_view = may_be_anonymous && reply.answer == compared.anonymous.answer;
@@ -384,7 +393,8 @@ impl PullJudge {
                 match (&request.wanted, verdict) {
                     (Wanted::Tag(_), verdict) if is_outage => {
                         let current = verdict.ok().map(|(digest, _)| digest);
-                        // While the registry is down, an image that no node holds does not outdate an earlier one.
+                        // While the registry is down, an image that no node holds does not outdate
+                        // an earlier one.
                         let is_passed_over = |newer| {
                             is_registry_down(&compared.anonymous) && !self.is_held_for(pull, newer)
                         };
@@ -392,7 +402,8 @@ impl PullJudge {
                         let was_shown = pull
                             .given(step, OUTAGE_GRANT_LIFETIME)
                             .any(|entry| entry.digest == Some(*digest) && !entry.is_public);
-                        // A refused login has no view of its own that the anonymous one could replace.
+                        // A refused login has no view of its own that the anonymous one could
+                        // replace.
                         let is_refused =
                             pull.requester() == Requester::Invalid && pull.has_probe_just_failed();
                         if current != Some(*digest)
@@ -431,7 +442,8 @@ impl PullJudge {
                         .ok_or_else(|| format!("a refused digest is served: {}", refusal.reason)),
                 }
             }
-            // A node reads the manifest to answer a `HEAD`. The client's own `GET` would get the same refusal.
+            // A node reads the manifest to answer a `HEAD`. The client's own `GET` would get the
+            // same refusal.
             (HostAnswer::Refusal(got), HostAnswer::Content(_))
                 if pull.refusal_of_get(request) == Some(*got) =>
             {
@@ -454,8 +466,8 @@ impl PullJudge {
         }
     }
 
-    /// Under a quota for anonymous clients, only an account can read a new image. Nodes then hold it as a private one,
-    /// which is of no use to other clients in an outage.
+    /// Under a quota for anonymous clients, only an account can read a new image. Nodes then hold
+    /// it as a private one, which is of no use to other clients in an outage.
     fn is_held_for(&self, pull: &ComparedPull<'_>, image: Digest) -> bool {
         let is_read_anonymously = |entry: &RegistryLogEntry| {
             is_of_node(entry)
@@ -473,7 +485,8 @@ impl PullJudge {
         self.pulled.contains(&image) && pull.log.iter().any(is_usable)
     }
 
-    /// A `GET` of a tag counts as a `HEAD` of it and a `GET` by digest, which is what containerd sends.
+    /// A `GET` of a tag counts as a `HEAD` of it and a `GET` by digest, which is what containerd
+    /// sends.
     fn may_serve_named(&self, pull: &ComparedPull<'_>, step: &RuntimeStep, digest: Digest) -> bool {
         let is_named = pull.verdicts(&step.request).any(|(at, entry)| {
             at >= pull.start && entry.requester.is_anonymous() && entry.digest == Some(digest)
@@ -610,7 +623,8 @@ impl PullJudge {
     }
 }
 
-/// Whether the node has seen a private image under the pull's name. The public one may then be wrong for this client.
+/// Whether the node has seen a private image under the pull's name. The public one may then be
+/// wrong for this client.
 fn has_other_view(pull: &ComparedPull<'_>) -> bool {
     let mut verdicts = pull.verdicts(&pull.steps[0].step.request);
     verdicts
@@ -705,7 +719,8 @@ fn is_ping(entry: &RegistryLogEntry) -> bool {
     is_of_node(entry) && entry.request.is_none() && !entry.is_for_token
 }
 
-/// A node learns of the end of an outage by a probe. That has its own timer, so it may fall into any of the next pulls.
+/// A node learns of the end of an outage by a probe. That has its own timer, so it may fall into
+/// any of the next pulls.
 fn requests_of_recovery(pull: &ComparedPull<'_>) -> usize {
     let Some(failed) = pull
         .log
@@ -728,9 +743,10 @@ fn requests_of_recovery(pull: &ComparedPull<'_>) -> usize {
         .count()
 }
 
-/// A 403 may be a firewall's, so each one allows its node a ping. Harbor's empty challenge for an unknown project may be a lost
-/// database, and a public registry may be refusing everyone. Those allow a whole probe: at a public registry each 403, and each
-/// 401 for a token or a password if a node has got content of the repository.
+/// A 403 may be a firewall's, so each one allows its node a ping. Harbor's empty challenge for an
+/// unknown project may be a lost database, and a public registry may be refusing everyone. Those
+/// allow a whole probe: at a public registry each 403, and each 401 for a token or a password if a
+/// node has got content of the repository.
 fn requests_after_refusals(pull: &ComparedPull<'_>) -> usize {
     let is_known = pull.state.repositories.contains_key(pull.repository);
     let is_held = pull.log.iter().any(|entry| {
@@ -781,11 +797,13 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
     let is_anonymous_check =
         |entry: &&RegistryLogEntry| is_of_node(entry) && entry.requester.is_anonymous();
     let checks = pull.window().iter().filter(is_anonymous_check).count();
-    // A node that cannot find out in time whether the cluster holds the name asks `/v2/` whether the 404 is a gateway's.
+    // A node that cannot find out in time whether the cluster holds the name asks `/v2/` whether
+    // the 404 is a gateway's.
     let has_checked_route =
         last.step.reply.answer == HostAnswer::Refusal(404) && pull.window().iter().any(is_ping);
-    // A 403 may be a firewall's, and Harbor's empty challenge may be a lost database. So a node probes the registry after both.
-    // A login may be refused because the registry is down, and a public image is then served.
+    // A 403 may be a firewall's, and Harbor's empty challenge may be a lost database. So a node
+    // probes the registry after both. A login may be refused because the registry is down, and a
+    // public image is then served.
     let is_probed = last.step.reply.answer == HostAnswer::Refusal(403)
         || pull.requester() == Requester::Invalid
         || !pull.state.repositories.contains_key(pull.repository);

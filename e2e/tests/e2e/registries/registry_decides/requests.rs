@@ -47,7 +47,8 @@ fn check_cost(
     Ok(())
 }
 
-/// containerd shows its login at both entries, for the manifest and then for the same digest as a blob.
+/// containerd shows its login at both entries, for the manifest and then for the same digest as a
+/// blob.
 #[test]
 fn a_wrong_password_costs_a_pull_one_failed_login() {
     scene::run("decides_failed_logins", async |scene| {
@@ -103,8 +104,8 @@ fn a_private_rollout_costs_one_more_read_of_each_layer_and_a_check_for_each_node
             let through = mirrors.map(|one| pull(SimulatedRuntime::through(one, &registry, ALICE)));
             let through = requests_of(&registry, try_join_all(through)).await?;
             let what = format!("a rollout with {style:?}");
-            // The seed learns that the repository is private with a challenge, and with a token and a refusal for each
-            // mirror whose look-up comes too late to join another.
+            // The seed learns that the repository is private with a challenge, and with a token and
+            // a refusal for each mirror whose look-up comes too late to join another.
             check_cost(&what, &through, &direct, LAYERS + 1 + 2 * MIRRORS)?;
         }
         Ok(())

@@ -36,7 +36,8 @@ pub fn keep_with_body(response: Response, held: impl Send + Unpin + 'static) -> 
     })
 }
 
-/// axum adds `Content-Length: 0` to a response with an empty body. After a `HEAD` that would state a wrong size.
+/// axum adds `Content-Length: 0` to a response with an empty body. After a `HEAD` that would state
+/// a wrong size.
 pub fn without_implied_length(method: &Method, response: Response) -> Response {
     if method != Method::HEAD || !response.body().is_end_stream() {
         return response;

@@ -190,7 +190,8 @@ impl RequestMetrics {
         figures.errors = self.all_errors.get();
     }
 
-    /// Also names the source and the delay in headers. Returns the counter for the body, if that is content.
+    /// Also names the source and the delay in headers. Returns the counter for the body, if that is
+    /// content.
     fn count_head(&self, response: &mut Response<Body>, elapsed: Duration) -> Option<Counter> {
         let source = response.extensions().get::<ServedFrom>().copied();
         self.answered(*response.extensions().get()?, response.status(), source);

@@ -1,5 +1,6 @@
-//! While the mirror stops, a listener serves the remaining parts of [layers that clients have begun](PartedFetches). It
-//! refuses other requests for images, so that clients fall back to the registry as they do at a closed port.
+//! While the mirror stops, a listener serves the remaining parts of [layers that clients have
+//! begun](PartedFetches). It refuses other requests for images, so that clients fall back to the
+//! registry as they do at a closed port.
 
 use std::io;
 use std::sync::{Arc, OnceLock};

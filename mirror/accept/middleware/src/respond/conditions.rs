@@ -5,8 +5,8 @@ use std::time::SystemTime;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
 
-/// Whether the client already has the version that the headers in `file_headers` describe (sections 13.1.2
-/// and 13.1.3).
+/// Whether the client already has the version that the headers in `file_headers` describe (sections
+/// 13.1.2 and 13.1.3).
 pub fn is_known(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     if request.contains_key(header::IF_NONE_MATCH) {
         let bare = |tag: &str| tag.trim_start_matches("W/").to_owned();
@@ -22,8 +22,9 @@ pub fn is_known(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     })
 }
 
-/// Whether the client demands another version than the one that the headers in `file_headers` describe
-/// (sections 13.1.1 and 13.1.4). Clients that read a file in parts notice a change that way.
+/// Whether the client demands another version than the one that the headers in `file_headers`
+/// describe (sections 13.1.1 and 13.1.4). Clients that read a file in parts notice a change that
+/// way.
 pub fn wants_other_version(request: &HeaderMap, file_headers: &HeaderMap) -> bool {
     if request.contains_key(header::IF_MATCH) {
         let tag = file_headers

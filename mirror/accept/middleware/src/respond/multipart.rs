@@ -1,7 +1,8 @@
 //! The parts between the ranges of a multipart response (RFC 9110, section 14.6). The ranges
 //! themselves are streamed.
 //!
-//! Each range gets its own part unless they overlap, as Podman's partial pulls of zstd:chunked layers need.
+//! Each range gets its own part unless they overlap, as Podman's partial pulls of zstd:chunked
+//! layers need.
 
 use std::ops::Range;
 

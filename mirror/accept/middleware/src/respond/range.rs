@@ -66,8 +66,8 @@ impl WantedRange {
     }
 }
 
-/// Parses a list of ranges, drops those outside the content and joins those that overlap. Adjacent ranges stay apart:
-/// Podman takes one part for each range, and does not read their positions.
+/// Parses a list of ranges, drops those outside the content and joins those that overlap. Adjacent
+/// ranges stay apart: Podman takes one part for each range, and does not read their positions.
 fn parts(ranges: &str, size: u64) -> Option<Vec<Range<u64>>> {
     let ranges = ranges.split(',').map(str::trim);
     let ranges = ranges.filter(|range| !range.is_empty()).enumerate();

@@ -1,6 +1,7 @@
 //! The availability stream for complete content: all pieces with their signed hashes. If the hashes
-//! are missing, as for a runtime's old layer, a child that asks for them gets heartbeats until they are computed. A seed also
-//! computes and signs the hashes that it has from mirrors, since nodes without room can use only trusted ones.
+//! are missing, as for a runtime's old layer, a child that asks for them gets heartbeats until they
+//! are computed. A seed also computes and signs the hashes that it has from mirrors, since nodes
+//! without room can use only trusted ones.
 
 use std::io;
 use std::time::Duration;
@@ -74,7 +75,8 @@ fn complete_frames(size: u64, map: &PieceMap) -> Bytes {
     map_frames(size, map, true)
 }
 
-/// The pieces are offered with the last hashes. Further states follow while the child requests the first pieces.
+/// The pieces are offered with the last hashes. Further states follow while the child requests the
+/// first pieces.
 fn map_frames(size: u64, map: &PieceMap, ends_stream: bool) -> Bytes {
     let mut pieces = Some(0..Geometry::of(size).pieces()).filter(|pieces| !pieces.is_empty());
     let (mut runs, mut states) = (&map.runs[..], map.states.chunks(STATE_RUNS_PER_FRAME));

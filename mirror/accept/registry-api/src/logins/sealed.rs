@@ -1,9 +1,10 @@
-//! The mirror's own tokens. Each contains its client's account and the one registry that it is for, encrypted with a key that ends
-//! with the process. So the mirror keeps no password between requests.
+//! The mirror's own tokens. Each contains its client's account and the one registry that it is for,
+//! encrypted with a key that ends with the process. So the mirror keeps no password between
+//! requests.
 //!
-//! A token is valid for an hour. With several registries in `[registry] logins`, a wrong password fails only at the first
-//! pull, and a login without a path is used for all of them. Docker's account for Docker Hub is used only if that list has
-//! `docker.io`.
+//! A token is valid for an hour. With several registries in `[registry] logins`, a wrong password
+//! fails only at the first pull, and a login without a path is used for all of them. Docker's
+//! account for Docker Hub is used only if that list has `docker.io`.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ use tokio::time::Instant;
 const PREFIX: &str = "darner-";
 /// It gives no access, so it needs no seal, and outlasts a restart.
 pub(super) const ANONYMOUS_TOKEN: &str = "darner-anonymous";
-/// containerd 1.6 renews no token during a pull. The registry's own tokens expire as usual, and each renewal checks the account.
+/// containerd 1.6 renews no token during a pull. The registry's own tokens expire as usual, and
+/// each renewal checks the account.
 pub(super) const TOKEN_LIFE: Duration = Duration::from_secs(3600);
 
 /// `Debug` shows no key.

@@ -1,4 +1,5 @@
-//! Parses a request for a token: a `GET` of the distribution specification, or a `POST` of OAuth 2. Pure.
+//! Parses a request for a token: a `GET` of the distribution specification, or a `POST` of OAuth 2.
+//! Pure.
 
 use axum::http::HeaderValue;
 use darner_mirror_upstream::RegistryAccount;

@@ -20,7 +20,8 @@ use crate::lists::{is_stale, list_or_held};
 use crate::refusal::RegistryRefusal;
 
 const MAX_SEEN: u64 = 10_000;
-/// An unchanged list is read again for the cluster after this time, so that its record does not expire.
+/// An unchanged list is read again for the cluster after this time, so that its record does not
+/// expire.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 /// The longest time that a client waits for that, or for other nodes in an outage.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,7 +86,8 @@ impl RegistryFront {
         call.list(list, HeaderMap::from_iter([stale]), None).ok()
     }
 
-    /// The client's answer may depend on its credentials or filter. So it only shows that the public list may have changed.
+    /// The client's answer may depend on its credentials or filter. So it only shows that the
+    /// public list may have changed.
     async fn learn_from(
         &self,
         call: &RegistryCall<'_>,

@@ -1,10 +1,12 @@
 //! Adds the imported tags of a repository to the list that its registry gives the client.
 //!
-//! A request reads one page of the registry, whose links may be opaque and whose order may be any. That page gets the imported
-//! tags up to its greatest one, and the last page gets the rest. The link to the next page says how far they have come.
+//! A request reads one page of the registry, whose links may be opaque and whose order may be any.
+//! That page gets the imported tags up to its greatest one, and the last page gets the rest. The
+//! link to the next page says how far they have come.
 //!
-//! If the registry fails or refuses the client, the imported tags are the whole list. Only a challenge that the client has not
-//! answered yet is passed on, since clients send their login only then.
+//! If the registry fails or refuses the client, the imported tags are the whole list. Only a
+//! challenge that the client has not answered yet is passed on, since clients send their login only
+//! then.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +38,8 @@ struct MergedPage {
     count: Option<usize>,
     /// Imported tags up to this one belong to earlier pages of the registry.
     after: String,
-    /// How many tags of this page the client has, since they were more than `count`. `None` without a cursor.
+    /// How many tags of this page the client has, since they were more than `count`. `None` without
+    /// a cursor.
     skip: Option<usize>,
 }
 
@@ -105,7 +108,8 @@ impl RegistryFront {
 }
 
 impl RegistryCall<'_> {
-    /// The registry's page holds a permit of the limit on lists, so it lives as long as the response.
+    /// The registry's page holds a permit of the limit on lists, so it lives as long as the
+    /// response.
     fn merged_reply(
         &self,
         (tags, next): (Vec<&str>, Option<QueryParameters>),

@@ -1,4 +1,5 @@
-//! One request that is being resolved. [`ResolveCall::decide`] is the whole path of one [round](super::rounds).
+//! One request that is being resolved. [`ResolveCall::decide`] is the whole path of one
+//! [round](super::rounds).
 
 use std::sync::{Arc, OnceLock};
 
@@ -88,7 +89,8 @@ impl<'a> ResolveCall<'a> {
         self.caller.budget = budget;
     }
 
-    /// In an open repository the operator's credentials come first. A client's own still count where those fail.
+    /// In an open repository the operator's credentials come first. A client's own still count
+    /// where those fail.
     pub(super) async fn answer_with_best_account(&mut self) -> Explained {
         let own_kind = self.caller.kind;
         if !matches!(own_kind, CallerKind::Operator | CallerKind::PublicOnly)
@@ -149,7 +151,8 @@ impl<'a> ResolveCall<'a> {
         (Ok(content), decision.1)
     }
 
-    /// The registry's response stands. Only after a failure may held content stand in, and the failure is then returned too.
+    /// The registry's response stands. Only after a failure may held content stand in, and the
+    /// failure is then returned too.
     pub(super) async fn decide(&self) -> (Decision, Option<RegistryFailure>) {
         if let Some(error) = self.failed_name().await {
             return (
@@ -210,7 +213,8 @@ impl<'a> ResolveCall<'a> {
             is_cached_tag: uses_memory && resolver.is_cached_tag(repository, target).await,
             is_known_private: uses_memory && self.service.is_known_private(repository)
                 || view == ClientView::Credentials && self.continues_private_pull(),
-            // The way that a request takes shows in its refusal, which must not tell a client without credentials what is held.
+            // The way that a request takes shows in its refusal, which must not tell a client
+            // without credentials what is held.
             has_private_record: (self.is_tag() || view == ClientView::Credentials)
                 && checker.is_some_and(|checker| checker.knows(repository, target)),
             private_digest: checker.and_then(|checker| checker.tagged(repository, target)),
@@ -218,7 +222,8 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
-    /// Whether the request fetches a private image that a runtime has just resolved. containerd begins that without credentials.
+    /// Whether the request fetches a private image that a runtime has just resolved. containerd
+    /// begins that without credentials.
     fn continues_private_pull(&self) -> bool {
         let (service, repository) = (&self.service.0, self.repository);
         !self.is_tag()
@@ -238,7 +243,8 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
-    /// The client's deadline. A response that has been worth a longer wait gets some time for the remaining steps.
+    /// The client's deadline. A response that has been worth a longer wait gets some time for the
+    /// remaining steps.
     pub(super) fn deadline_after_response(&self) -> Instant {
         let (deadline, now) = (self.caller.budget.deadline(), Instant::now());
         if now < deadline {

@@ -30,7 +30,8 @@ pub struct Caller {
     pub avoids_challenges: bool,
     /// Whether it may use a password: its connection cannot be read by other machines.
     pub may_send_passwords: bool,
-    /// Whether it is a client of this node's own registry listener or proxy. Only those get private images in an outage.
+    /// Whether it is a client of this node's own registry listener or proxy. Only those get private
+    /// images in an outage.
     pub is_own_client: bool,
     pub budget: RequestBudget,
     pub held_tags: HeldTags,
@@ -39,14 +40,17 @@ pub struct Caller {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallerKind {
     Anonymous,
-    /// A client that gets only the registry's answer to anonymous clients: no challenge, import or open repository.
+    /// A client that gets only the registry's answer to anonymous clients: no challenge, import or
+    /// open repository.
     PublicOnly,
-    /// A client that sends credentials. Upstream may have content for it that anonymous clients do not find.
+    /// A client that sends credentials. Upstream may have content for it that anonymous clients do
+    /// not find.
     WithCredentials,
-    /// A client of a repository that the operator has opened. It counts as a client with the operator's credentials, so
-    /// grants, links and the private store apply unchanged.
+    /// A client of a repository that the operator has opened. It counts as a client with the
+    /// operator's credentials, so grants, links and the private store apply unchanged.
     OfOpenRepository,
-    /// This node on the operator's order, with the operator's credentials. It needs the current meaning of a tag.
+    /// This node on the operator's order, with the operator's credentials. It needs the current
+    /// meaning of a tag.
     Operator,
 }
 
@@ -65,7 +69,8 @@ pub enum ResolveError {
     AccessUnknown(Option<FailureCause>),
     /// Upstream cannot be asked, and nothing is held.
     Unavailable(LookupFailure),
-    /// The registry has failed, and this caller [may not get](HeldTags) the tag that the cluster holds.
+    /// The registry has failed, and this caller [may not get](HeldTags) the tag that the cluster
+    /// holds.
     Withheld {
         cause: FailureCause,
         is_private: bool,
@@ -79,7 +84,8 @@ pub struct RegistryFailure {
     pub(crate) at: Instant,
     /// The request for the content itself has failed, and not only a login.
     pub(crate) is_at_content: bool,
-    /// What the client gets if nothing is held, in place of an error: a challenge that it may be able to follow, or a 401 or 403.
+    /// What the client gets if nothing is held, in place of an error: a challenge that it may be
+    /// able to follow, or a 401 or 403.
     pub(crate) refusal: Option<UpstreamRefusal>,
 }
 
@@ -104,7 +110,8 @@ impl RegistryFailure {
 }
 
 impl ResolveError {
-    /// Whether the registry has failed the request, or has not answered it within the client's time.
+    /// Whether the registry has failed the request, or has not answered it within the client's
+    /// time.
     pub(super) fn is_outage(&self) -> bool {
         match self {
             Self::Unavailable(LookupFailure { cause, .. }) | Self::AccessUnknown(Some(cause)) => {
@@ -153,7 +160,8 @@ impl Caller {
         }
     }
 
-    /// Private images go to the store for private content, and clients get them only if they may read them.
+    /// Private images go to the store for private content, and clients get them only if they may
+    /// read them.
     pub fn operator() -> Self {
         Self {
             kind: CallerKind::Operator,

@@ -1,4 +1,5 @@
-//! Makes the descriptor of content that a caller may read, and keeps the records that follow from serving it.
+//! Makes the descriptor of content that a caller may read, and keeps the records that follow from
+//! serving it.
 
 use darner_mirror_name_lookup::access::checker::{AccessRequest, GrantedContent, OwnAnswer};
 use darner_mirror_name_lookup::names::{PublicContent, digest_of};
@@ -93,7 +94,8 @@ impl ResolveCall<'_> {
         let (service, checker) = (self.service, self.checker().ok_or(ResolveError::NotPublic)?);
         let (repository, digest) = (granted.request.repository.clone(), granted.known.digest);
         refuse_resolved(&service.0.blocked, self.repository, self.target, &digest)?;
-        // Where accounts are shown different content, one private name says nothing about the others.
+        // Where accounts are shown different content, one private name says nothing about the
+        // others.
         if self.upstream.is_same_for_all() || service.is_known_private(&repository) {
             self.remember_private(&repository).await;
         }

@@ -1,9 +1,11 @@
 //! The repositories in which a client without a login has just failed to get a manifest.
 //!
-//! Its runtime goes to the registry, and still asks the mirror first for each layer. Those requests get the same failure, so they
-//! cost no wait and no request. That never applies to a client with a login, or to content that a node can serve.
+//! Its runtime goes to the registry, and still asks the mirror first for each layer. Those requests
+//! get the same failure, so they cost no wait and no request. That never applies to a client with a
+//! login, or to content that a node can serve.
 //!
-//! A failure is remembered for a minute. A success ends it early, and after an outage so does any response.
+//! A failure is remembered for a minute. A success ends it early, and after an outage so does any
+//! response.
 
 use std::time::Duration;
 
@@ -46,7 +48,8 @@ impl Default for FailedNames {
 }
 
 impl ResolveCall<'_> {
-    /// The error of the pull that this request continues, unless the cluster may be able to serve it.
+    /// The error of the pull that this request continues, unless the cluster may be able to serve
+    /// it.
     pub(super) async fn failed_name(&self) -> Option<ResolveError> {
         let (service, name) = (&self.service.0, (self.repository, self.target));
         let has_no_login = matches!(
@@ -102,7 +105,8 @@ impl ResolveCall<'_> {
 }
 
 impl FailedNames {
-    /// Records the registry's answer, or its lack. `is_public` says whether the repository has any public content.
+    /// Records the registry's answer, or its lack. `is_public` says whether the repository has any
+    /// public content.
     async fn record(
         &self,
         (repository, target): (&Repository, &ResolveTarget),
@@ -122,7 +126,8 @@ impl FailedNames {
             // Registries limit manifests, and still send layers.
             ResolveError::Unavailable(failure) => failure.cause != FailureCause::RateLimited,
             ResolveError::NotPublic => true,
-            // Some registries hide a private image. Its runtime knows the digest, while a missing tag is only missing.
+            // Some registries hide a private image. Its runtime knows the digest, while a missing
+            // tag is only missing.
             ResolveError::NotFound => digest_of(target).is_some() && !is_public(),
             ResolveError::Refused(refusal) => {
                 may_be_about_access(refusal) && digest_of(target).is_some() && !is_public()
@@ -137,7 +142,8 @@ impl FailedNames {
         } else if let Some(earlier) = self.by_repository.get(repository).await
             && earlier.target == *target
         {
-            // The client has followed the challenge, and this is the registry's last word on that name.
+            // The client has followed the challenge, and this is the registry's last word on that
+            // name.
             self.by_repository.invalidate(repository).await;
         }
     }
@@ -152,13 +158,15 @@ impl FailedNames {
         let is_blob = matches!(target, ResolveTarget::Blob(_));
         let status = upstream.status(None);
         let applies = match (&failed.error, status.responded_at) {
-            // A registry that refuses connections may be restarting, and another attempt costs nothing.
+            // A registry that refuses connections may be restarting, and another attempt costs
+            // nothing.
             (ResolveError::Unavailable(failure), Some(at)) => {
                 is_blob
                     && at <= failed.at
                     && (failure.cause != FailureCause::Unreachable || status.is_cut_off())
             }
-            // The registry has never answered. A manifest may begin a new pull, so it is refused only if it would wait too.
+            // The registry has never answered. A manifest may begin a new pull, so it is refused
+            // only if it would wait too.
             (ResolveError::Unavailable(failure), None) => {
                 is_blob
                     || status.is_cut_off()
@@ -177,7 +185,8 @@ impl FailedNames {
     }
 }
 
-/// Other statuses block one image, whose layers the registry may still send. A 403 without its reason would hide that of a layer.
+/// Other statuses block one image, whose layers the registry may still send. A 403 without its
+/// reason would hide that of a layer.
 fn may_be_about_access(refusal: &UpstreamRefusal) -> bool {
     refusal.is_not_found() || refusal.status == StatusCode::FORBIDDEN && !refusal.body.is_empty()
 }

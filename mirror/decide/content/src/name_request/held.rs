@@ -1,8 +1,9 @@
 //! Finds what the cluster holds under a name, after the registry has failed the request.
 //!
-//! [`choose_tag`] turns a tag into a digest. The client then gets that content if it is public, if [`open_in_outage`](crate::outage)
-//! opens it, or if the registry has resolved it for the same credential within the hour. A private tag needs that setting in any case,
-//! because without it no node tells another that the tag has moved.
+//! [`choose_tag`] turns a tag into a digest. The client then gets that content if it is public, if
+//! [`open_in_outage`](crate::outage) opens it, or if the registry has resolved it for the same
+//! credential within the hour. A private tag needs that setting in any case, because without it no
+//! node tells another that the tag has moved.
 
 use darner_mirror_name_lookup::access::checker::GrantedContent;
 use darner_mirror_name_lookup::names::{Claims, LookupAnswer, MAX_STALE_AGE, PublicContent};
@@ -29,7 +30,8 @@ use super::view::ClientView;
 use crate::outage::ListedSearch;
 use crate::{ContentService, ResolutionReason, ResolveError};
 
-/// Content that stands in for the registry's response, and for a tag the record that has been chosen.
+/// Content that stands in for the registry's response, and for a tag the record that has been
+/// chosen.
 type Held = (Decision, Option<ClaimedRecord>);
 
 impl ResolveCall<'_> {
@@ -66,7 +68,8 @@ impl ResolveCall<'_> {
             }
         }
         let held = self.find_held(failure).await;
-        // The runtime may resolve the tag by a route of its own. Without a failed probe, its layers would then wait for this node's.
+        // The runtime may resolve the tag by a route of its own. Without a failed probe, its layers
+        // would then wait for this node's.
         if held.is_ok() || cause == FailureCause::Unreachable && self.is_tag() {
             self.service
                 .probe_after_failure(&self.repository.registry, cause);
@@ -154,8 +157,9 @@ impl ResolveCall<'_> {
         ))
     }
 
-    /// Whether the nodes' newest record of the requested tag has another digest. If the registry has never answered this node, a
-    /// private record may only be a cache's earlier answer, and does not count.
+    /// Whether the nodes' newest record of the requested tag has another digest. If the registry
+    /// has never answered this node, a private record may only be a cache's earlier answer, and
+    /// does not count.
     pub(super) async fn knows_other_image(
         &self,
         digest: Digest,
@@ -210,8 +214,9 @@ impl ResolveCall<'_> {
         claims
     }
 
-    /// A registry may show an account another image than anonymous clients. So a client without an account prefers the public
-    /// record, and one with an account gets it only in a failure that anonymous clients share.
+    /// A registry may show an account another image than anonymous clients. So a client without an
+    /// account prefers the public record, and one with an account gets it only in a failure that
+    /// anonymous clients share.
     async fn choose(&self, claims: Claims) -> Result<ClaimedRecord, TagGap> {
         let (service, facts) = (self.service, &self.facts);
         let takes_one_word =
@@ -230,7 +235,8 @@ impl ResolveCall<'_> {
             .shared
             .get()
             .is_some_and(|it| matches!(it.answer, LookupAnswer::Found(_)));
-        // An anonymous token from before an outage may still work, and an owner may have a route that this node lacks.
+        // An anonymous token from before an outage may still work, and an owner may have a route
+        // that this node lacks.
         let is_of_account = async || {
             facts.has_account()
                 && !facts.is_same_for_all
@@ -289,7 +295,8 @@ impl ResolveCall<'_> {
         ))
     }
 
-    /// Without `tag_stale`, some failures end the cover after a day, since they may be the registry's intention.
+    /// Without `tag_stale`, some failures end the cover after a day, since they may be the
+    /// registry's intention.
     async fn may_serve_after(&self, age_ms: u64, failure: &RegistryFailure) -> bool {
         match failure.cause() {
             _ if u128::from(age_ms) < MAX_STALE_AGE.as_millis()
@@ -326,7 +333,8 @@ impl ResolveCall<'_> {
             .in_outage(request, |it| self.service.0.resolver.is_public(it))
     }
 
-    /// A tag that a registry cache has marked as stale. A cache does not say how old that is, so the nodes' records come first.
+    /// A tag that a registry cache has marked as stale. A cache does not say how old that is, so
+    /// the nodes' records come first.
     async fn of_registry_cache(&self, tag: &Tag) -> Option<Held> {
         let (resolver, repository) = (&self.service.0.resolver, self.repository);
         let is_known = [Some(self.target), None]
@@ -355,8 +363,9 @@ impl ResolveCall<'_> {
 }
 
 impl ContentService {
-    /// Whether this node has seen the manifest in the repository, or an index that lists it. While the registry works for them,
-    /// holders show this node no listed image, so those count by their announcements.
+    /// Whether this node has seen the manifest in the repository, or an index that lists it. While
+    /// the registry works for them, holders show this node no listed image, so those count by their
+    /// announcements.
     pub fn knows_manifest<'a>(
         &'a self,
         repository: &'a Repository,
@@ -371,8 +380,8 @@ impl ContentService {
         })
     }
 
-    /// The runtime has resolved the tag at the registry, to an image that the cluster does not hold. No held image may stand for the
-    /// tag from now on.
+    /// The runtime has resolved the tag at the registry, to an image that the cluster does not
+    /// hold. No held image may stand for the tag from now on.
     pub fn record_moved_tag(&self, repository: &Repository, tag: &Tag, is_private: bool) {
         tracing::info!(source = %repository, %tag, "the runtime has pulled another image past this mirror, so no held image stands for the tag");
         if is_private {

@@ -1,6 +1,8 @@
-//! Decides whether a client gets the tag that the cluster holds, after the registry has failed its request. Pure.
+//! Decides whether a client gets the tag that the cluster holds, after the registry has failed its
+//! request. Pure.
 //!
-//! A held tag may be outdated, and a direct pull might have succeeded: a moment later, or by the runtime's own route.
+//! A held tag may be outdated, and a direct pull might have succeeded: a moment later, or by the
+//! runtime's own route.
 
 use darner_mirror_upstream::referrers_subject;
 use darner_proto::digest::Digest;
@@ -9,9 +11,11 @@ use darner_proto::name::Tag;
 /// When a client may get a held tag. `assume_down` gives it to every client at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldTags {
-    /// Once the registry has stayed down. The client has tried the registry itself, or has no other source.
+    /// Once the registry has stayed down. The client has tried the registry itself, or has no other
+    /// source.
     InOutage,
-    /// The same, but only for a failure from which the client might not come back. It tries the registry next.
+    /// The same, but only for a failure from which the client might not come back. It tries the
+    /// registry next.
     IfStranded,
     OnlyIfAssumedDown,
 }
@@ -59,7 +63,8 @@ pub(super) fn is_signature_tag(tag: &Tag) -> bool {
         .is_some_and(|(subject, kind)| is_digest(subject) && matches!(kind, "sig" | "att" | "sbom"))
 }
 
-/// Whether the tag only leads to what is attached to one digest. A pull by that digest needs it, and it cannot choose another image.
+/// Whether the tag only leads to what is attached to one digest. A pull by that digest needs it,
+/// and it cannot choose another image.
 pub(super) fn is_attachment(tag: &Tag) -> bool {
     is_signature_tag(tag) || is_digest(tag.as_str()) || referrers_subject(tag).is_some()
 }

@@ -1,8 +1,9 @@
 //! Resolves an open repository at the registry's caches, with the operator's logins for them.
 //!
-//! Content by digest cannot be outdated, so the caches come before the registry. A cache such as ECR's may keep a tag for a day. So it
-//! resolves a tag only if the registry fails, or demands a login that this node lacks. What a cache grants is private content, unless
-//! the registry has shown it to be public.
+//! Content by digest cannot be outdated, so the caches come before the registry. A cache such as
+//! ECR's may keep a tag for a day. So it resolves a tag only if the registry fails, or demands a
+//! login that this node lacks. What a cache grants is private content, unless the registry has
+//! shown it to be public.
 
 use darner_mirror_name_lookup::access::checker::{GrantedContent, OwnAnswer};
 use darner_mirror_upstream::CacheTurn;
@@ -40,7 +41,8 @@ impl ResolveCall<'_> {
         }
         let lacks_login = async || !self.upstream.has_registry_login(name).await;
         let may_fall_back = match of_registry {
-            // Some token services refuse anonymous clients of a private repository, which counts as a failed sign-in.
+            // Some token services refuse anonymous clients of a private repository, which counts as
+            // a failed sign-in.
             Ok((Resolved::Failed(error), _))
                 if error.is_about_credentials()
                     || matches!(error, ResolveError::Unavailable(_)) =>
@@ -48,7 +50,8 @@ impl ResolveCall<'_> {
                 lacks_login().await
             }
             Ok(_) => false,
-            // A cache keeps what the registry has deleted. What anonymous clients lack may still exist for an account.
+            // A cache keeps what the registry has deleted. What anonymous clients lack may still
+            // exist for an account.
             Err(_) => {
                 let (repository, target) = (self.repository, Some(self.target));
                 let of_account = self
@@ -69,7 +72,8 @@ impl ResolveCall<'_> {
             .min(Instant::now() + timeouts::SLOW_REGISTRY);
         let granted = timeout_at(deadline, self.ask_caches(CacheTurn::AfterRegistry)).await;
         let granted = granted.ok()??;
-        // A cache does not say how old its tag is, so it must not replace the image that the nodes have pulled.
+        // A cache does not say how old its tag is, so it must not replace the image that the nodes
+        // have pulled.
         if let Err(failure) = of_registry
             && self.knows_other_image(granted.known.digest, failure).await
         {

@@ -1,7 +1,9 @@
-//! Sends the registry a client's request: as the cluster's anonymous look-up, or with the client's own credentials.
+//! Sends the registry a client's request: as the cluster's anonymous look-up, or with the client's
+//! own credentials.
 //!
-//! A challenge is repeated from memory for up to an hour. If the repository turns public in that time, a runtime still sends its
-//! account, and so shares that account's outages. Checking for that would double the requests to a failing registry.
+//! A challenge is repeated from memory for up to an hour. If the repository turns public in that
+//! time, a runtime still sends its account, and so shares that account's outages. Checking for that
+//! would double the requests to a failing registry.
 
 use std::time::Duration;
 
@@ -35,7 +37,8 @@ const OPERATORS_ACCOUNT: GrantKey = GrantKey([0xff; 32]);
 
 #[derive(Debug)]
 pub(super) enum RegistryResponse {
-    /// The anonymous look-up stands for the client. The error says why there is no other answer, and takes the place of a refusal.
+    /// The anonymous look-up stands for the client. The error says why there is no other answer,
+    /// and takes the place of a refusal.
     Anonymous(Option<ResolveError>),
     Challenge(UpstreamRefusal, ResolutionReason),
     Granted(Box<GrantedContent>),
@@ -261,7 +264,8 @@ impl ResolveCall<'_> {
         }
     }
 
-    /// The client's `Authorization` header for the registry. A slow login costs the layers of a pull one wait together.
+    /// The client's `Authorization` header for the registry. A slow login costs the layers of a
+    /// pull one wait together.
     async fn sign_in(&self) -> LoginOutcome {
         let Some(login) = self.login() else {
             return Ok(self.caller.headers.get(header::AUTHORIZATION).cloned());
@@ -316,7 +320,8 @@ impl ResolveCall<'_> {
             Some((challenge, demands_token)) => (demands_token
                 && (self.caller.issues_tokens || challenge.demands_token()))
             .then_some(challenge),
-            // A failure of the token service ends the memory of its challenge, and the client may have a grant.
+            // A failure of the token service ends the memory of its challenge, and the client may
+            // have a grant.
             None => (self.caller.issues_tokens
                 && self.service.logins().has_any(self.repository)
                 && self.checker()?.knows(self.repository, self.target))
@@ -330,8 +335,8 @@ impl ResolveCall<'_> {
         refusal.status == StatusCode::UNAUTHORIZED && !may_log_in
     }
 
-    /// Fails if the challenge would lead the client into a failure where the mirror cannot help: at the registry's token service, or
-    /// at one that it cannot reach.
+    /// Fails if the challenge would lead the client into a failure where the mirror cannot help: at
+    /// the registry's token service, or at one that it cannot reach.
     async fn check_challenge(&self, challenge: &UpstreamRefusal) -> Result<(), RegistryFailure> {
         let failed = |cause| RegistryFailure {
             refusal: Some(challenge.clone()),
@@ -366,7 +371,8 @@ impl ResolveCall<'_> {
         Ok(())
     }
 
-    /// Some caches send no byte of a layer before they have all of it. A client waits for that if it has the headers.
+    /// Some caches send no byte of a layer before they have all of it. A client waits for that if
+    /// it has the headers.
     pub(super) async fn unchecked_blob(&self) -> Option<(Box<AccessRequest>, u64)> {
         let ResolveTarget::Blob(digest) = *self.target else {
             return None;

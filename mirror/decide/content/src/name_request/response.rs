@@ -1,7 +1,9 @@
-//! Passes the registry's response on. A success always stands, and [`judge_refusal`] says whether a refusal does.
+//! Passes the registry's response on. A success always stands, and [`judge_refusal`] says whether a
+//! refusal does.
 //!
-//! Content that upstream has removed is served only with `keep_removed`, and only if it was public when upstream last
-//! answered for it. Credentials that the client sends are checked upstream first.
+//! Content that upstream has removed is served only with `keep_removed`, and only if it was public
+//! when upstream last answered for it. Credentials that the client sends are checked upstream
+//! first.
 
 mod rules;
 
@@ -31,7 +33,8 @@ impl ResolveCall<'_> {
         match response {
             RegistryResponse::Anonymous(error) => self.anonymous_answer(error).await,
             RegistryResponse::Challenge(challenge, reason) => {
-                // Such a client may have no way to show that it has no login, and `assume_down` opens the image to it too.
+                // Such a client may have no way to show that it has no login, and `assume_down`
+                // opens the image to it too.
                 if self.is_listed() && !self.facts.issues_tokens {
                     self.judge(&challenge, true).boxed().await?;
                 }
@@ -111,7 +114,8 @@ impl ResolveCall<'_> {
             }
             _ => None,
         };
-        // The public record must not bring back the previous image, if anonymous clients get the same as this one.
+        // The public record must not bring back the previous image, if anonymous clients get the
+        // same as this one.
         if let ResolveTarget::Manifest(Reference::Tag(tag)) = self.target
             && answer.failure().is_some()
             && facts.grant_is_for_all()
@@ -159,7 +163,8 @@ impl ResolveCall<'_> {
                 RefusalDoubt::Never => false,
             };
         let judgement = self.judge(&refusal, is_held).await;
-        // A registry that refuses this node's address still works, and so may one under `assume_down`. It means its refusal.
+        // A registry that refuses this node's address still works, and so may one under
+        // `assume_down`. It means its refusal.
         let is_meant = match &judgement {
             Ok(_) => true,
             Err(failure) => {
@@ -181,7 +186,8 @@ impl ResolveCall<'_> {
         if let Some(checker) = self.checker().filter(|_| withdraws && facts.has_account()) {
             checker.withdraw(&request, &refusal, self.began_ms).await;
         }
-        // The refusal may be for anonymous clients too. The look-up then withdraws the public record.
+        // The refusal may be for anonymous clients too. The look-up then withdraws the public
+        // record.
         let may_be_kept = refusal.is_not_found() && !self.upstream.keep_removed().is_zero();
         if self.shared.initialized() || facts.has_public_record || may_be_kept {
             let anonymous = self.anonymous(LookupPurpose::Recheck).await;
@@ -243,7 +249,8 @@ impl ResolveCall<'_> {
         }
     }
 
-    /// The account is shown the public image, so an outage must not bring back the private one that it had under the tag.
+    /// The account is shown the public image, so an outage must not bring back the private one that
+    /// it had under the tag.
     async fn outdate_private_record(&self, public: &PublicContent) {
         self.forget_private_record(public);
         if let Some(checker) = self.checker()

@@ -1,4 +1,5 @@
-//! Repeats a failed request: until the registry has stayed down, if a held tag would stand in, or else to outlast a short rate limit.
+//! Repeats a failed request: until the registry has stayed down, if a held tag would stand in, or
+//! else to outlast a short rate limit.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use crate::{ResolutionReason, ResolveError};
 const LAST_ROUND: Range<Duration> = Duration::from_millis(3500)..Duration::from_millis(4500);
 /// Follows the quick retries of the registry client.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_millis(800);
-/// The requests for manifests in each further round before a held tag: one by an owner, and one by this node.
+/// The requests for manifests in each further round before a held tag: one by an owner, and one by
+/// this node.
 const ATTEMPTS_WHILE_WAITING: u8 = 2;
 
 impl ResolveCall<'_> {
@@ -70,8 +72,8 @@ impl ResolveCall<'_> {
         }
     }
 
-    /// Whether held content stands in only once the registry has stayed down. Content by digest cannot be outdated, and the Hub's
-    /// clients give up after ten seconds.
+    /// Whether held content stands in only once the registry has stayed down. Content by digest
+    /// cannot be outdated, and the Hub's clients give up after ten seconds.
     pub(super) fn needs_outage(&self) -> bool {
         matches!(self.target, ResolveTarget::Manifest(Reference::Tag(tag)) if !is_attachment(tag))
             && !serves_models(&self.repository.registry)
@@ -82,8 +84,8 @@ impl ResolveCall<'_> {
         !self.needs_outage() || self.held_tag_facts(true, true).step() == HeldTagStep::Serve
     }
 
-    /// The longer of two counts: this request's own, and that of all requests to the registry. If only one repository fails, healthy
-    /// probes keep ending the second.
+    /// The longer of two counts: this request's own, and that of all requests to the registry. If
+    /// only one repository fails, healthy probes keep ending the second.
     fn count_failure(
         &self,
         failure: &RegistryFailure,
@@ -112,7 +114,8 @@ impl ResolveCall<'_> {
         failure: &RegistryFailure,
         has_stayed_down: bool,
     ) -> HeldTagStep {
-        // Other invalid responses may be the mirror's own problem, such as a redirect that it may not follow.
+        // Other invalid responses may be the mirror's own problem, such as a redirect that it may
+        // not follow.
         let is_web_page = self.caller.held_tags == HeldTags::IfStranded
             && failure.cause() == FailureCause::InvalidResponse
             && self.probe().await == RegistryHealth::Failing(FailingCause::WebPage);
@@ -130,8 +133,9 @@ impl ResolveCall<'_> {
         }
     }
 
-    /// Without seeds, no other node has asked the registry, which may fail for this one alone and have deleted the tag. `None` if the
-    /// held tag stands without that. After a failed connection, [`ResolveCall::cover`] has asked already.
+    /// Without seeds, no other node has asked the registry, which may fail for this one alone and
+    /// have deleted the tag. `None` if the held tag stands without that. After a failed connection,
+    /// [`ResolveCall::cover`] has asked already.
     async fn recheck_at_mirrors(&self, failure: &RegistryFailure) -> Option<Decision> {
         let resolver = &self.service.0.resolver;
         let is_needed = self.caller.held_tags == HeldTags::InOutage
@@ -166,14 +170,16 @@ impl ResolveCall<'_> {
         (Resolved::Failed(error), ResolutionReason::SentToRegistry)
     }
 
-    /// The client's deadline and attempts are for the first round, so each further one gets its own.
+    /// The client's deadline and attempts are for the first round, so each further one gets its
+    /// own.
     async fn begin_again(&mut self) {
         let deadline = Instant::now() + timeouts::SLOW_REGISTRY;
         self.begin_within(RequestBudget::of_share(deadline, ATTEMPTS_WHILE_WAITING));
         self.facts = self.collect_facts().await;
     }
 
-    /// A short rate limit on a manifest is outlasted only if nothing else serves the client, since containerd would fail on it.
+    /// A short rate limit on a manifest is outlasted only if nothing else serves the client, since
+    /// containerd would fail on it.
     fn rate_limit_ends_at(
         &self,
         decision: &Decision,

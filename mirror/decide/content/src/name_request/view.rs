@@ -1,9 +1,9 @@
-//! Decides which answer of the registry a request gets: the one for anonymous clients, which the cluster shares, or the one
-//! to the client's own request. Pure.
+//! Decides which answer of the registry a request gets: the one for anonymous clients, which the
+//! cluster shares, or the one to the client's own request. Pure.
 //!
-//! A runtime first resolves a name with `HEAD`, and sends credentials only after a challenge. A registry may answer
-//! each credential and each method differently. So the mirror asks as the client would, and guesses from no other
-//! request.
+//! A runtime first resolves a name with `HEAD`, and sends credentials only after a challenge. A
+//! registry may answer each credential and each method differently. So the mirror asks as the
+//! client would, and guesses from no other request.
 //!
 //! | the client sends | the mirror answers with |
 //! |---|---|
@@ -14,9 +14,10 @@
 //! | credentials, for a tag or with `HEAD` | the registry's answer to the same request with those credentials |
 //! | credentials, with `GET` by digest | public content if the repository has it; else the registry's answer |
 //!
-//! The anonymous answer also stands where `tag_ttl` caches the tag, and at the Hub and the registries with `public_registry`,
-//! which give all accounts the same. Under a rate limit the client is challenged all the same, since its account may succeed. A
-//! repository is remembered as private for a minute after the last anonymous refusal or private pull, which saves the look-up.
+//! The anonymous answer also stands where `tag_ttl` caches the tag, and at the Hub and the
+//! registries with `public_registry`, which give all accounts the same. Under a rate limit the
+//! client is challenged all the same, since its account may succeed. A repository is remembered as
+//! private for a minute after the last anonymous refusal or private pull, which saves the look-up.
 
 use darner_mirror_name_lookup::names::{LookupAnswer, PublicContent, RefusalKind};
 use darner_proto::digest::Digest;
@@ -28,9 +29,11 @@ pub(super) enum ClientView {
     /// A client without credentials that would not follow a challenge.
     #[default]
     Anonymous,
-    /// A runtime that resolves a name with `HEAD`, or goes on with a private image. It sends credentials only after a challenge.
+    /// A runtime that resolves a name with `HEAD`, or goes on with a private image. It sends
+    /// credentials only after a challenge.
     BeforeChallenge,
-    /// A client that has followed the mirror's challenge without a login. Its own request has an anonymous token.
+    /// A client that has followed the mirror's challenge without a login. Its own request has an
+    /// anonymous token.
     WithoutLogin,
     Credentials,
     /// This node on the operator's order. It takes no held tag.
@@ -60,19 +63,22 @@ pub(super) struct RequestFacts {
     pub(super) private_digest: Option<Digest>,
 }
 
-/// The anonymous answer, and whether the registry has by then challenged this node for the repository.
+/// The anonymous answer, and whether the registry has by then challenged this node for the
+/// repository.
 #[derive(Debug, Clone)]
 pub(super) struct SharedAnswer {
     pub(super) answer: LookupAnswer,
     pub(super) was_challenged: bool,
-    /// The node that has just asked the registry needed a token, so the mirror can challenge the client without a request.
+    /// The node that has just asked the registry needed a token, so the mirror can challenge the
+    /// client without a request.
     pub(super) needed_token: bool,
     /// This node can connect to the registry, but not to its token service.
     pub(super) lacks_token_service: bool,
 }
 
 impl RequestFacts {
-    /// Whether the anonymous answer is likely to stand for this client. Otherwise it would only add requests.
+    /// Whether the anonymous answer is likely to stand for this client. Otherwise it would only add
+    /// requests.
     pub(super) fn looks_up_first(&self) -> bool {
         let may_stand = !self.resolves_name
             || self.is_same_for_all
@@ -81,7 +87,8 @@ impl RequestFacts {
         self.may_be_public()
             && match self.view {
                 ClientView::Anonymous | ClientView::WithoutLogin | ClientView::Operator => true,
-                // A runtime that resolves no name has just resolved a private one, and now fetches its content.
+                // A runtime that resolves no name has just resolved a private one, and now fetches
+                // its content.
                 ClientView::BeforeChallenge => {
                     self.resolves_name && (may_stand || !self.expects_challenge)
                 }
@@ -121,7 +128,8 @@ impl RequestFacts {
             LookupAnswer::Removed(_) => {
                 is_runtime && (!shared.was_challenged || self.is_same_for_all)
             }
-            // What has failed for anonymous clients may work for the runtime's account, or with its route to the token service.
+            // What has failed for anonymous clients may work for the runtime's account, or with its
+            // route to the token service.
             LookupAnswer::Unavailable(failure) => {
                 let may_spare_account = match failure.cause {
                     FailureCause::RateLimited => true,

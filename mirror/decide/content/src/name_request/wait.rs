@@ -1,9 +1,11 @@
 //! Limits the wait for the registry's response.
 //!
-//! If the client can get no held content, it gets an error at its own deadline, and goes to the registry. Otherwise an error would cost
-//! it the held image, and the held image may be old. So it waits for [`HELD_NAME`](timeouts::HELD_NAME).
+//! If the client can get no held content, it gets an error at its own deadline, and goes to the
+//! registry. Otherwise an error would cost it the held image, and the held image may be old. So it
+//! waits for [`HELD_NAME`](timeouts::HELD_NAME).
 //!
-//! Once such a wait has run out in silence, later requests stop early, until the registry responds again.
+//! Once such a wait has run out in silence, later requests stop early, until the registry responds
+//! again.
 
 mod limits;
 
@@ -39,7 +41,8 @@ impl Default for Hangs {
 }
 
 impl ResolveCall<'_> {
-    /// The failure is `Pending` if the registry has not had its time, so that nothing may stand in for its response.
+    /// The failure is `Pending` if the registry has not had its time, so that nothing may stand in
+    /// for its response.
     pub(super) async fn race_registry_and_time(&self) -> Result<RegistryResponse, RegistryFailure> {
         let asked = async {
             match self.ask_registry().await {
@@ -81,7 +84,8 @@ impl ResolveCall<'_> {
     }
 
     async fn may_be_held(&self) -> bool {
-        // Holders show no listed image until their probes fail, and those may end later than this node's.
+        // Holders show no listed image until their probes fail, and those may end later than this
+        // node's.
         let may_be_hidden =
             self.is_listed() && self.facts.resolves_name && !self.status().health.is_down();
         self.is_held().await || may_be_hidden
@@ -94,7 +98,8 @@ impl ResolveCall<'_> {
         if let Some((request, size)) = self.unchecked_blob().await {
             return Some(Ok(RegistryResponse::Unchecked(request, size)));
         }
-        // A busy holder may have missed the first search, and an error would send the runtime into the hang.
+        // A busy holder may have missed the first search, and an error would send the runtime into
+        // the hang.
         if timeout_at(deadline, self.is_held()).await == Ok(true) {
             return None;
         }
@@ -102,7 +107,8 @@ impl ResolveCall<'_> {
         Some(Err(RegistryFailure::new(FailureCause::Pending, false)))
     }
 
-    /// A request on an old connection does not notice that packets are dropped, and the runtime may still have a route.
+    /// A request on an old connection does not notice that packets are dropped, and the runtime may
+    /// still have a route.
     async fn has_lost_route(&self, facts: WaitFacts) -> bool {
         let had_route = self.status().responded_at.is_some();
         had_route
@@ -121,7 +127,8 @@ impl ResolveCall<'_> {
         } else {
             full_end.min(self.caller.budget.deadline())
         };
-        // The failure of one account is no outage, so the anonymous request must have had the same time.
+        // The failure of one account is no outage, so the anonymous request must have had the same
+        // time.
         if self.facts.may_have_account()
             && self.facts.may_be_public()
             && !self.facts.looks_up_first()
@@ -160,8 +167,8 @@ impl ResolveCall<'_> {
             .is_ok()
     }
 
-    /// Whether a wait has run out, and the registry has not responded since. If only one repository hangs, the pull that has begun
-    /// there need not wait again.
+    /// Whether a wait has run out, and the registry has not responded since. If only one repository
+    /// hangs, the pull that has begun there need not wait again.
     async fn continues_hang(&self) -> bool {
         // The registry may have worked since, unless probes have followed the outage.
         if self.needs_outage()

@@ -27,7 +27,8 @@ use crate::{ContentService, PrivateContent};
 
 /// A pull then causes only a few scans, and is covered right after its end.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// For changes that have no event: a tag that is confirmed again, a new link to stored content, and new rules.
+/// For changes that have no event: a tag that is confirmed again, a new link to stored content, and
+/// new rules.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const UNANSWERED_PROBE_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -115,7 +116,8 @@ impl ContentService {
         }
     }
 
-    /// A node opens nothing of a registry that has never answered it, and containerd's images may be from before the install.
+    /// A node opens nothing of a registry that has never answered it, and containerd's images may
+    /// be from before the install.
     fn probe_unanswered<'r>(
         &self,
         registries: impl Iterator<Item = &'r RegistryName>,

@@ -1,7 +1,8 @@
 //! Links the held parts of a listed image to its repository, while the registry answers.
 //!
-//! A runtime does not request a layer that it has from another image, and without a link that layer stays closed in an outage. So
-//! this node requests it as the client would. The registry then sends the layer's sample, or refuses it: a manifest can list anything.
+//! A runtime does not request a layer that it has from another image, and without a link that layer
+//! stays closed in an outage. So this node requests it as the client would. The registry then sends
+//! the layer's sample, or refuses it: a manifest can list anything.
 
 use std::time::Duration;
 

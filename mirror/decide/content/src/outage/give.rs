@@ -1,7 +1,7 @@
 //! Reads what the [rules](super::holder) let this node give out.
 //!
-//! Content and digests need this node's verdict that the registry is down. What keeps another node from serving an image does not:
-//! that node may lack a route to a registry that works.
+//! Content and digests need this node's verdict that the registry is down. What keeps another node
+//! from serving an image does not: that node may lack a route to a registry that works.
 
 use darner_mirror_name_lookup::names::MAX_MANIFEST;
 use darner_mirror_name_lookup::sample::MIN_SHARED_SIZE;
@@ -99,7 +99,8 @@ impl ContentService {
     }
 }
 
-/// The claim as it can only withhold a tag. A record keeps its time, which outranks the records of older images.
+/// The claim as it can only withhold a tag. A record keeps its time, which outranks the records of
+/// older images.
 fn without_digest(claim: TagClaim) -> TagClaim {
     match claim {
         TagClaim::Record(record) => TagClaim::Record(ClaimedRecord {
@@ -170,7 +171,8 @@ impl HolderRules<'_> {
         }))
     }
 
-    /// The private store takes containerd's file only now, so the setting changes nothing while the registry answers.
+    /// The private store takes containerd's file only now, so the setting changes nothing while the
+    /// registry answers.
     async fn stored(&self, repository: &Repository, content: OpenContent) -> Option<StoredContent> {
         let digest = content.digest;
         if content.place == ContentPlace::Runtime {

@@ -1,12 +1,15 @@
-//! What this node may give out in an outage. Answers, announcements and the report for the manager all follow these rules.
+//! What this node may give out in an outage. Answers, announcements and the report for the manager
+//! all follow these rules.
 //!
-//! A manifest can list any digest, so that opens nothing. Content opens for the listed repositories of one registry if:
+//! A manifest can list any digest, so that opens nothing. Content opens for the listed repositories
+//! of one registry if:
 //!
 //! - that registry has linked it to one of them, or
-//! - a named image of one of them in containerd lists it, and all its source labels name listed repositories.
+//! - a named image of one of them in containerd lists it, and all its source labels name listed
+//!   repositories.
 //!
-//! A blob that is proved public opens for any repository. Another registry's link never counts: with `["*"]`, a client could
-//! bring its own registry, and stop it.
+//! A blob that is proved public opens for any repository. Another registry's link never counts:
+//! with `["*"]`, a client could bring its own registry, and stop it.
 
 use std::sync::Arc;
 
@@ -83,7 +86,8 @@ impl<'a> HolderRules<'a> {
         }
     }
 
-    /// The claims about a private tag. The registry has not confirmed containerd's name, so that vouches for nothing.
+    /// The claims about a private tag. The registry has not confirmed containerd's name, so that
+    /// vouches for nothing.
     pub(super) fn claims(
         &self,
         repository: &Repository,
@@ -94,7 +98,8 @@ impl<'a> HolderRules<'a> {
             self.private.store(),
             ResolveTarget::Manifest(Reference::Tag(tag.clone())),
         );
-        // What anonymous clients were refused in a public repository outranks containerd's names, and no other record.
+        // What anonymous clients were refused in a public repository outranks containerd's names,
+        // and no other record.
         let withdrawn_ms = store
             .withdrawn_at(repository, Some(&target))
             .or(self.objection(repository, &target).map(|_| 0));
@@ -137,7 +142,8 @@ impl<'a> HolderRules<'a> {
         upstream.is_some_and(|upstream| upstream.tag_stale().is_none_or(|it| !it.is_zero()))
     }
 
-    /// Anonymous clients are refused every private name, so their refusal counts only in a public repository.
+    /// Anonymous clients are refused every private name, so their refusal counts only in a public
+    /// repository.
     pub(super) fn objection(
         &self,
         repository: &Repository,
@@ -206,8 +212,8 @@ impl ContentService {
         claims.unwrap_or_default()
     }
 
-    /// The answer for a blob that this node holds with the proof that it is public. A repository that has turned private since
-    /// does not count.
+    /// The answer for a blob that this node holds with the proof that it is public. A repository
+    /// that has turned private since does not count.
     pub fn public_blob(&self, digest: &Digest) -> Option<OutageAnswer> {
         let store = &self.0.public.parts().store;
         if !store.senders(digest).has_registry() || self.is_blocked(digest) {

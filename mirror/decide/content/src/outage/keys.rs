@@ -1,4 +1,5 @@
-//! The keys under which holders of private content announce themselves. Each is a hash, so a scheduler can only test a guess. Pure.
+//! The keys under which holders of private content announce themselves. Each is a hash, so a
+//! scheduler can only test a guess. Pure.
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};

@@ -1,8 +1,9 @@
 //! Finds the nodes with the latest records of a private tag.
 //!
-//! A scheduler names only a few holders of a key, and those may all have missed that a tag has moved. So a holder also announces
-//! the period in which the registry confirmed its tag, at eight levels of precision. A search descends to the latest period,
-//! until the scheduler can name all of its holders. If that is only one node, the search goes on with the previous period.
+//! A scheduler names only a few holders of a key, and those may all have missed that a tag has
+//! moved. So a holder also announces the period in which the registry confirmed its tag, at eight
+//! levels of precision. A search descends to the latest period, until the scheduler can name all of
+//! its holders. If that is only one node, the search goes on with the previous period.
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Repository, Tag};
@@ -13,8 +14,8 @@ use super::keys::key;
 
 /// One node's newer record only withholds a tag. It takes a second node to vouch for the new image.
 const VOUCHERS: usize = 2;
-/// A period lasts two to the power of this many milliseconds: from fifty days down to 16 ms, since many nodes pull
-/// within a minute.
+/// A period lasts two to the power of this many milliseconds: from fifty days down to 16 ms, since
+/// many nodes pull within a minute.
 const PERIOD_BITS: [u32; 8] = [32, 28, 24, 20, 16, 12, 8, 4];
 const PERIODS_PER_LEVEL: u64 = 16;
 
@@ -35,7 +36,8 @@ impl ConfirmedPeriod {
         })
     }
 
-    /// The longest periods of the last two years, the latest first. One is in the future, since clocks differ.
+    /// The longest periods of the last two years, the latest first. One is in the future, since
+    /// clocks differ.
     fn longest(now_ms: u64) -> Vec<Self> {
         let latest = (now_ms >> PERIOD_BITS[0]) + 1;
         let numbers = (0..PERIODS_PER_LEVEL).filter_map(|back| latest.checked_sub(back));
@@ -64,12 +66,14 @@ impl ConfirmedPeriod {
     }
 }
 
-/// Holders, among them the two with the latest records. `find` names up to [`MAX_FOUND`] holders of a period.
+/// Holders, among them the two with the latest records. `find` names up to [`MAX_FOUND`] holders of
+/// a period.
 pub(super) async fn latest_holders<H, F: Future<Output = Vec<H>>>(
     now_ms: u64,
     find: impl Fn(ConfirmedPeriod) -> F,
 ) -> Vec<H> {
-    // A stack with the latest period on top. Each entry has a period's holders, and its shorter periods if it is crowded.
+    // A stack with the latest period on top. Each entry has a period's holders, and its shorter
+    // periods if it is crowded.
     let mut pending = vec![(Vec::new(), ConfirmedPeriod::longest(now_ms))];
     let mut latest = Vec::new();
     while latest.len() < VOUCHERS
@@ -79,7 +83,8 @@ pub(super) async fn latest_holders<H, F: Future<Output = Vec<H>>>(
             latest.extend(holders);
             continue;
         }
-        // The shorter periods may turn out to be empty. The search then ends with this period's holders.
+        // The shorter periods may turn out to be empty. The search then ends with this period's
+        // holders.
         pending.push((holders, Vec::new()));
         let found = join_all(periods.iter().map(|it| find(*it))).await;
         for (period, holders) in periods.into_iter().zip(found).rev() {

@@ -1,5 +1,6 @@
-//! Describes what a holder has given, and keeps it in the store for private content. So this node becomes a holder too, and its
-//! clients need the registry's permission again when the outage is over.
+//! Describes what a holder has given, and keeps it in the store for private content. So this node
+//! becomes a holder too, and its clients need the registry's permission again when the outage is
+//! over.
 
 use bytes::Bytes;
 use darner_mirror_download::{DownloadError, DownloadScope, OpenedContent};
@@ -152,7 +153,8 @@ impl GivenBlob {
         }
     }
 
-    /// A key opens no bytes that the node has or reads under another key. Those are passed through from the holder instead.
+    /// A key opens no bytes that the node has or reads under another key. Those are passed through
+    /// from the holder instead.
     pub(crate) async fn find_or_download(
         &self,
         private: &PrivateContent,

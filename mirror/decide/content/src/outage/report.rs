@@ -1,5 +1,5 @@
-//! Tells the manager what this node would give other nodes in an outage, by the rules that decide pulls. It reads only memory, and
-//! counts as no use of any record.
+//! Tells the manager what this node would give other nodes in an outage, by the rules that decide
+//! pulls. It reads only memory, and counts as no use of any record.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -141,7 +141,8 @@ impl KnownRepositories {
 }
 
 impl ReportScan<'_> {
-    /// An image of containerd counts as private until the registry has given it to an anonymous request.
+    /// An image of containerd counts as private until the registry has given it to an anonymous
+    /// request.
     fn add_runtime_names(&self, known: &mut KnownRepositories) {
         for ((repository, reference), named) in &self.runtime.names {
             let public = known.0.get(&(StandingKind::Public, repository.clone()));
@@ -204,7 +205,8 @@ impl ReportScan<'_> {
                 let mut reported = self.tag(&standing, tag, record);
                 reported.vouches &= !names.of_runtime.contains(tag);
                 standing.tags.push(reported);
-                // A tag may name one platform of an index. An owner has the record without the image.
+                // A tag may name one platform of an index. An owner has the record without the
+                // image.
                 roots.extend(
                     names
                         .manifests
@@ -269,8 +271,8 @@ impl ReportScan<'_> {
         roots
     }
 
-    /// The runnable images at or below `digest` of which this node has more than the manifest, and their alternatives, which another
-    /// runtime may choose. `above` leads from the root to it.
+    /// The runnable images at or below `digest` of which this node has more than the manifest, and
+    /// their alternatives, which another runtime may choose. `above` leads from the root to it.
     fn platforms(&self, digest: Digest, name: String, above: &[Digest]) -> Vec<HeldPlatform<'_>> {
         let path = [above, &[digest]].concat();
         match self.manifest(&digest) {
@@ -409,7 +411,8 @@ impl ReportScan<'_> {
         }
     }
 
-    /// The images that containerd has built, loaded or pulled past the mirror since this process started.
+    /// The images that containerd has built, loaded or pulled past the mirror since this process
+    /// started.
     fn unnamed(&self, repositories: &[RepositoryStanding]) -> Vec<Digest> {
         let images = repositories.iter().flat_map(|it| &it.images);
         let known: HashSet<_> = images

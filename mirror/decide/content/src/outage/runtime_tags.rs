@@ -1,5 +1,5 @@
-//! Records the public tags that containerd has pulled while its mirror was not running. The registry may be down by the time that
-//! the mirror is back, so this asks no registry.
+//! Records the public tags that containerd has pulled while its mirror was not running. The
+//! registry may be down by the time that the mirror is back, so this asks no registry.
 
 use std::collections::HashSet;
 
@@ -13,8 +13,8 @@ use super::RuntimeImage;
 use crate::ContentService;
 
 impl ContentService {
-    /// Other nodes must not learn private names, so the repository has to be known as public. If a look-up in it is among the
-    /// `unanswered`, other nodes' public records of it will do.
+    /// Other nodes must not learn private names, so the repository has to be known as public. If a
+    /// look-up in it is among the `unanswered`, other nodes' public records of it will do.
     pub fn keep_runtime_tags<'a>(
         &'a self,
         images: &'a [RuntimeImage],

@@ -1,4 +1,5 @@
-//! What containerd's content folder has, with the names and source labels that containerd had when this process started. Pure.
+//! What containerd's content folder has, with the names and source labels that containerd had when
+//! this process started. Pure.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -28,7 +29,8 @@ pub struct RuntimeView {
     files: HashSet<Digest>,
     pub(super) manifests: HashMap<Digest, HeldManifest>,
     labels: Arc<HashMap<Digest, Vec<Repository>>>,
-    /// The images that are still there; `None` for a name that differs between containerd's namespaces. An unknown time is 0.
+    /// The images that are still there; `None` for a name that differs between containerd's
+    /// namespaces. An unknown time is 0.
     pub(super) names: HashMap<(Repository, Reference), Option<TagRecord>>,
     /// For each file, the repositories of the named images that have listed it.
     pub(super) listed_by: HashMap<Digest, Vec<Arc<Repository>>>,
@@ -45,7 +47,8 @@ impl RuntimeView {
         labels: Arc<HashMap<Digest, Vec<Repository>>>,
         names: &[RuntimeImage],
     ) -> Self {
-        // A base layer outlasts the image that named it, and the runtime does not request it for later ones.
+        // A base layer outlasts the image that named it, and the runtime does not request it for
+        // later ones.
         let mut listed_by = self.listed_by.clone();
         listed_by.retain(|digest, _| files.contains(digest));
         let mut view = Self {
@@ -124,8 +127,8 @@ impl RuntimeView {
         self.labels.get(digest).map_or(&[], Vec::as_slice)
     }
 
-    /// containerd's record of a tag, if it stands in for the mirror's `stored` one. Its time is the end of a pull, which may have
-    /// got a held tag. So it replaces no record of the same image.
+    /// containerd's record of a tag, if it stands in for the mirror's `stored` one. Its time is the
+    /// end of a pull, which may have got a held tag. So it replaces no record of the same image.
     pub(super) fn newer_tag(
         &self,
         (repository, tag): (&Repository, &Tag),
@@ -140,7 +143,8 @@ impl RuntimeView {
         })
     }
 
-    /// Whether a named image of a repository that is `wanted` lists the file, and all its labels are `listed`.
+    /// Whether a named image of a repository that is `wanted` lists the file, and all its labels
+    /// are `listed`.
     pub(super) fn vouches_for(
         &self,
         digest: &Digest,
@@ -168,7 +172,8 @@ mod tests {
         format!("r.test/{text}").parse().unwrap()
     }
 
-    /// Has an image `team:1` with three layers, unless it is removed, and a layer that no image lists.
+    /// Has an image `team:1` with three layers, unless it is removed, and a layer that no image
+    /// lists.
     fn view(before: &RuntimeView, has_image: bool) -> RuntimeView {
         let blob = |it| HeldImageBlob {
             digest: digest(it),

@@ -61,12 +61,14 @@ impl<'a> ListedSearch<'a> {
         }
     }
 
-    /// Whether this node's probe finds the registry down, so that the client's failure opens listed content.
+    /// Whether this node's probe finds the registry down, so that the client's failure opens listed
+    /// content.
     pub(crate) async fn is_open(&self) -> bool {
         let probe = || async {
             match self.upstream.probe().boxed().await.opens_private() {
                 PrivateOpening::Closed => false,
-                // Without its database, Quay fails the login, so the client's request for content is never sent.
+                // Without its database, Quay fails the login, so the client's request for content
+                // is never sent.
                 PrivateOpening::AfterFailedContent if !self.failure.is_at_content => {
                     let name = &self.repository.name;
                     matches!(self.failure.cause(), FailureCause::Status(500..))
@@ -87,7 +89,8 @@ impl<'a> ListedSearch<'a> {
         *self.is_open.get_or_init(probe).await
     }
 
-    /// Some nodes with a private record of the tag, those with the latest records, and those that know it as withdrawn.
+    /// Some nodes with a private record of the tag, those with the latest records, and those that
+    /// know it as withdrawn.
     pub(crate) async fn holders_of_tag(&self, tag: &Tag) -> Vec<Host> {
         let objection = keys::objection(self.repository, &Reference::Tag(tag.clone()));
         let (mut holders, objectors) = join(
@@ -219,8 +222,8 @@ impl<'a> ListedSearch<'a> {
         }
     }
 
-    /// The holder may have offered the blob only for this request. Without a holder, the scheduler would send this node upstream.
-    /// A holder that lacks CPU time announces as late as it answers.
+    /// The holder may have offered the blob only for this request. Without a holder, the scheduler
+    /// would send this node upstream. A holder that lacks CPU time announces as late as it answers.
     async fn until_announced(&self, key: &SwarmKey) {
         let swarm = &self.service.0.public.parts().swarm;
         let announced = async {
@@ -281,7 +284,8 @@ impl<'a> ListedSearch<'a> {
 }
 
 impl ContentService {
-    /// Whether the repository is listed, and this node or another has announced that it would give out the content in an outage.
+    /// Whether the repository is listed, and this node or another has announced that it would give
+    /// out the content in an outage.
     pub(crate) async fn has_listed_holder(&self, repository: &Repository, digest: &Digest) -> bool {
         let key = keys::content(&repository.registry, digest);
         self.opens_in_outage(repository)

@@ -1,7 +1,8 @@
-//! An *excerpt* is the hash of what a registry has sent to an anonymous request for a range of a blob, or for all of it.
+//! An *excerpt* is the hash of what a registry has sent to an anonymous request for a range of a
+//! blob, or for all of it.
 //!
-//! The repository's owner reads it once for the cluster, and need not hold the blob. Each node compares it with its own
-//! bytes. If the owner has no excerpt, the node asks the registry itself.
+//! The repository's owner reads it once for the cluster, and need not hold the blob. Each node
+//! compares it with its own bytes. If the owner has no excerpt, the node asks the registry itself.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
@@ -55,7 +56,8 @@ pub enum ProofFailure {
 #[derive(Debug)]
 pub(super) struct ExcerptCache {
     read: LazyCache<ExcerptRequest, Excerpt>,
-    /// Gives each blob one secret offset, so that a registry cannot fail requests until it is asked for a range that it knows.
+    /// Gives each blob one secret offset, so that a registry cannot fail requests until it is asked
+    /// for a range that it knows.
     offsets: RandomState,
 }
 

@@ -1,8 +1,10 @@
-//! Proves what a public manifest lists while the registry still answers, so that a later outage finds the proofs in the cluster.
+//! Proves what a public manifest lists while the registry still answers, so that a later outage
+//! finds the proofs in the cluster.
 //!
-//! A runtime does not request content that it has from another image, so no download proves that for this registry. The node of
-//! the pull proves it, and so does each owner of the repository and each node that renews the name. Those also record the proofs
-//! of content that only other nodes hold. So a proof outlasts the node that made it.
+//! A runtime does not request content that it has from another image, so no download proves that
+//! for this registry. The node of the pull proves it, and so does each owner of the repository and
+//! each node that renews the name. Those also record the proofs of content that only other nodes
+//! hold. So a proof outlasts the node that made it.
 
 use std::time::Duration;
 
@@ -34,7 +36,8 @@ const MAX_PROVERS: usize = 2;
 pub(crate) enum ProofOccasion {
     /// The registry has just confirmed the manifest for a client of this node.
     Pull,
-    /// This node owns the repository, or renews the name. It spends nothing of the registry's quota.
+    /// This node owns the repository, or renews the name. It spends nothing of the registry's
+    /// quota.
     Upkeep,
 }
 
@@ -48,7 +51,8 @@ impl Default for VisitedManifests {
 }
 
 impl ContentService {
-    /// Proves the held content below a manifest of the repository. It stops when the registry does not answer.
+    /// Proves the held content below a manifest of the repository. It stops when the registry does
+    /// not answer.
     pub(crate) async fn prove_listed(
         &self,
         repository: &Repository,
@@ -109,7 +113,8 @@ impl ContentService {
         Some(manifests)
     }
 
-    /// The runtime may have a platform's manifest from another registry, and then does not request that either.
+    /// The runtime may have a platform's manifest from another registry, and then does not request
+    /// that either.
     async fn is_public_manifest(
         &self,
         repository: &Repository,
@@ -144,7 +149,8 @@ impl ContentService {
             return Ok(());
         };
         let is_stored = parts.store.size_of(&digest) == Some(size);
-        // Other nodes get private content only with its key. So it needs a public copy, even if this node has a proof.
+        // Other nodes get private content only with its key. So it needs a public copy, even if
+        // this node has a proof.
         if !is_stored && self.private_size_of(&digest) == Some(size) {
             return self
                 .fetch(&blob, None)
@@ -161,7 +167,8 @@ impl ContentService {
                 .boxed()
                 .await;
         }
-        // A download names its sender, and the files of a model are not shared with other registries.
+        // A download names its sender, and the files of a model are not shared with other
+        // registries.
         if occasion == ProofOccasion::Pull
             || self.0.public.running(&digest).is_some()
             || serves_models(&repository.registry)

@@ -1,7 +1,8 @@
 //! Lists the names of the public images that this node holds.
 //!
-//! An image counts if the node has its manifest, and its config or its last layer. Other nodes may have the rest, and a base
-//! layer alone may be there for another image. Its names are its tags, or its digest if it has none.
+//! An image counts if the node has its manifest, and its config or its last layer. Other nodes may
+//! have the rest, and a base layer alone may be there for another image. Its names are its tags, or
+//! its digest if it has none.
 //!
 //! Names that only pods have asked for are left out, and so are models and lists of referrers.
 
@@ -35,7 +36,8 @@ impl ContentService {
         listed.await.unwrap_or_default()
     }
 
-    /// Those of the runtime's images come first, then those of the most recently used repositories. Blocks.
+    /// Those of the runtime's images come first, then those of the most recently used repositories.
+    /// Blocks.
     fn list_held_names(&self) -> Vec<SeenName> {
         let store = &self.0.public.parts().store;
         store.demote_future_tags();
@@ -127,7 +129,8 @@ fn names_of_images(
     let mut found = Vec::new();
     for record in &names.tags {
         let reference = Reference::Tag(record.tag.clone());
-        // An image outlives its deleted tag. But while the whole repository is refused, one of its names is enough to ask for.
+        // An image outlives its deleted tag. But while the whole repository is refused, one of its
+        // names is enough to ask for.
         if withdrawn_at(reference.clone()).is_none()
             || store.withdrawn_at(repository, None).is_some()
         {

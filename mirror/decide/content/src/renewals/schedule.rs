@@ -25,8 +25,8 @@ struct NameHistory {
 }
 
 impl RenewalSchedule {
-    /// One round, with the longest unconfirmed names first. A name that has failed cannot keep the others waiting. A tag is also due
-    /// if it has a new owner.
+    /// One round, with the longest unconfirmed names first. A name that has failed cannot keep the
+    /// others waiting. A tag is also due if it has a new owner.
     pub(super) fn due(
         &mut self,
         held: Vec<SeenName>,
@@ -39,7 +39,8 @@ impl RenewalSchedule {
                 answered_ms: seen_ms,
                 ..NameHistory::default()
             });
-            // The records of a digest have only the time of its repository, which other names keep recent.
+            // The records of a digest have only the time of its repository, which other names keep
+            // recent.
             let is_tag = matches!(name.reference, Reference::Tag(_));
             if is_tag {
                 history.answered_ms = history.answered_ms.max(seen_ms);

@@ -1,10 +1,11 @@
 //! Checks access to a private blob with one `GET`, as a runtime would send it, but for few bytes.
 //!
-//! The request is for the blob's [sample], or for all of a small blob. What it brings is kept
-//! for a moment, so that neither the blob's key nor the download of a small blob needs another request. Of a blob that
-//! the node holds for that repository, the request names the range just behind the end, and so costs no byte.
-//! A 416 with the blob's size then counts as success. A success links the blob to the repository. If the public store
-//! has a blob that is confirmed in this way, it is served from there.
+//! The request is for the blob's [sample], or for all of a small blob. What it brings is kept for a
+//! moment, so that neither the blob's key nor the download of a small blob needs another request.
+//! Of a blob that the node holds for that repository, the request names the range just behind the
+//! end, and so costs no byte. A 416 with the blob's size then counts as success. A success links
+//! the blob to the repository. If the public store has a blob that is confirmed in this way, it is
+//! served from there.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -37,7 +38,8 @@ impl AccessChecker {
         budget: &RequestBudget,
     ) -> OwnAnswer {
         let Some(key) = self.key(&request) else {
-            // Only a challenge is of use: a success without credentials means that the blob is public.
+            // Only a challenge is of use: a success without credentials means that the blob is
+            // public.
             let response = self
                 .request_blob(&upstream.within(budget), &request, Some(0..1))
                 .await;
@@ -57,7 +59,8 @@ impl AccessChecker {
             .await
     }
 
-    /// The size that a manifest states for the blob, if upstream has just sent this client content of the repository.
+    /// The size that a manifest states for the blob, if upstream has just sent this client content
+    /// of the repository.
     pub async fn expected_size(&self, request: &AccessRequest, digest: Digest) -> Option<u64> {
         let has_read = self
             .access()
@@ -181,7 +184,8 @@ impl AccessChecker {
         upstream.forward(forwarded).await
     }
 
-    /// What the bytes show about a blob of `size` bytes. A success with other bytes than the blob's proves no access.
+    /// What the bytes show about a blob of `size` bytes. A success with other bytes than the blob's
+    /// proves no access.
     async fn evidence(
         &self,
         digest: &Digest,
@@ -214,8 +218,9 @@ impl AccessChecker {
     }
 }
 
-/// Whether the response to a range that begins at `size` shows that the client may read a blob of that size. A 416 alone does
-/// not: a proxy may refuse all ranges. S3 states no size, but the registry has then sent the client to the blob.
+/// Whether the response to a range that begins at `size` shows that the client may read a blob of
+/// that size. A 416 alone does not: a proxy may refuse all ranges. S3 states no size, but the
+/// registry has then sent the client to the blob.
 fn ends_at(response: &ForwardedResponse, size: u64) -> bool {
     let stated = response.headers.get(header::CONTENT_RANGE);
     let stated =

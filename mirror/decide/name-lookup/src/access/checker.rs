@@ -1,7 +1,8 @@
-//! Sends a client's request to upstream with the client's own credentials, and records what upstream gives it.
+//! Sends a client's request to upstream with the client's own credentials, and records what
+//! upstream gives it.
 //!
-//! Each check is one request, of the method that the client would send without a mirror: [`super::manifests`] and
-//! [`super::blobs`] say which. No other request stands for it.
+//! Each check is one request, of the method that the client would send without a mirror:
+//! [`super::manifests`] and [`super::blobs`] say which. No other request stands for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +46,8 @@ pub struct AccessRequest {
     /// The client's `Accept` and `Authorization`; other headers are ignored.
     pub headers: HeaderMap,
     pub is_head: bool,
-    /// The account from which the mirror has got that `Authorization`. Its grants for an outage outlast its tokens.
+    /// The account from which the mirror has got that `Authorization`. Its grants for an outage
+    /// outlast its tokens.
     pub account: Option<GrantKey>,
 }
 
@@ -86,7 +88,8 @@ pub struct GrantedContent {
 pub struct AccessChecker {
     access: Arc<PrivateAccess>,
     upstreams: Upstreams,
-    /// The sizes that private manifests state. They only shape a check's request, since a manifest can list anything.
+    /// The sizes that private manifests state. They only shape a check's request, since a manifest
+    /// can list anything.
     pub(super) listed: Arc<LazyCache<(Repository, Digest), u64>>,
     /// A client and the prefetch for it share the check of a blob.
     pub(super) blob_checks: Arc<Flights<(GrantKey, Digest), OwnAnswer>>,
@@ -103,7 +106,8 @@ impl AccessRequest {
         self.headers.get(header::AUTHORIZATION)
     }
 
-    /// The same request by `method`. The client's `Range` is left out, since it would change the size in the response.
+    /// The same request by `method`. The client's `Range` is left out, since it would change the
+    /// size in the response.
     pub(super) fn to_forwarded(&self, method: Method) -> RegistryRequest {
         let mut request = RegistryRequest::get(&self.repository.name, (&self.target).into());
         request.is_head = method == Method::HEAD;
@@ -151,7 +155,8 @@ impl AccessChecker {
         &self.access
     }
 
-    /// Upstream's answer to the request, or that of an earlier one under a grant. It waits as long as upstream takes.
+    /// Upstream's answer to the request, or that of an earlier one under a grant. It waits as long
+    /// as upstream takes.
     pub fn ask<'a>(
         &'a self,
         request: AccessRequest,
@@ -176,7 +181,8 @@ impl AccessChecker {
         })
     }
 
-    /// What the client may have while upstream is unreachable. `is_public` says whether a repository has public content.
+    /// What the client may have while upstream is unreachable. `is_public` says whether a
+    /// repository has public content.
     pub fn in_outage(
         &self,
         request: AccessRequest,
@@ -207,7 +213,8 @@ impl AccessChecker {
         if let Some(own) = granted(request.clone()) {
             return Some(own);
         }
-        // A runtime does not request what it has from another image, so only that image's repository has a grant for it.
+        // A runtime does not request what it has from another image, so only that image's
+        // repository has a grant for it.
         let (repository, target) = (&request.repository, &request.target);
         let digest = self
             .known(repository, target)
@@ -242,8 +249,8 @@ impl AccessChecker {
         elsewhere
     }
 
-    /// Records that upstream has [withdrawn](crate::judge) a name from an account, whether this node knows it or not. Other nodes may
-    /// hold it, and must not give it out in an outage.
+    /// Records that upstream has [withdrawn](crate::judge) a name from an account, whether this
+    /// node knows it or not. Other nodes may hold it, and must not give it out in an outage.
     pub async fn withdraw(
         &self,
         request: &AccessRequest,
@@ -268,8 +275,9 @@ impl AccessChecker {
         }
     }
 
-    /// Ends the grants of a refused client. A refusal of unknown content ends none unless it is a 401: clients request signatures
-    /// and tags that do not exist, and some registries answer these with 403.
+    /// Ends the grants of a refused client. A refusal of unknown content ends none unless it is a
+    /// 401: clients request signatures and tags that do not exist, and some registries answer these
+    /// with 403.
     pub fn revoke(&self, request: &AccessRequest, status: StatusCode) {
         if status == StatusCode::UNAUTHORIZED
             || self.known(&request.repository, &request.target).is_some()
@@ -294,7 +302,8 @@ impl AccessChecker {
                 .is_some_and(|digest| self.listed.contains_key(&(repository.clone(), *digest)))
     }
 
-    /// The digest that a tag last meant for a client with credentials, unless that was the public one.
+    /// The digest that a tag last meant for a client with credentials, unless that was the public
+    /// one.
     pub fn tagged(&self, repository: &Repository, target: &ResolveTarget) -> Option<Digest> {
         let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
             return None;
@@ -328,7 +337,8 @@ impl AccessChecker {
         let left = self.access.grants().left(self.access.now(), key, *digest)?;
         let known = self.known(&request.repository, &request.target)?;
         let (credentials, credential) = (self.access.credentials(), request.credential()?);
-        // A download may have found the token expired. The client needs the registry's challenge to resume with a new one.
+        // A download may have found the token expired. The client needs the registry's challenge to
+        // resume with a new one.
         if !known.link.manifest
             && self.access.store().size_of(digest).is_none()
             && !credentials.get(&request.repository).contains(credential)

@@ -19,16 +19,18 @@ use tokio::time::Instant;
 
 use super::renewal::WaitingLogins;
 
-/// How long the credentials for a repository or file are kept after they were last accepted or used: a
-/// download may take longer than the grant under which it started, and upstream checks the
+/// How long the credentials for a repository or file are kept after they were last accepted or
+/// used: a download may take longer than the grant under which it started, and upstream checks the
 /// credentials of every request.
 const IN_USE_FOR: Duration = Duration::from_secs(5 * 60);
 /// Limit on repositories and on files with credentials; beyond it, the entry that expires first is
 /// dropped.
 const MAX_ENTRIES: usize = 10_000;
-/// Credentials of different clients for one repository. A download goes on with the next when one is refused.
+/// Credentials of different clients for one repository. A download goes on with the next when one
+/// is refused.
 const MAX_PER_REPOSITORY: usize = 4;
-/// Memory for the bytes that checks have read. A download follows its check at once, or reads them again.
+/// Memory for the bytes that checks have read. A download follows its check at once, or reads them
+/// again.
 const MAX_CHECKED_BYTES: u64 = 4 << 20;
 const CHECKED_FOR: Duration = Duration::from_secs(60);
 
@@ -51,7 +53,8 @@ impl CheckedBytes {
     }
 }
 
-/// A few entries for each repository, each with the end of its grant, and one for each file. Clones share the entries. `Debug` omits them.
+/// A few entries for each repository, each with the end of its grant, and one for each file. Clones
+/// share the entries. `Debug` omits them.
 #[derive(Clone)]
 pub struct CredentialCache {
     repositories: ExpiringMap<Repository, Vec<(HeaderValue, Instant)>>,

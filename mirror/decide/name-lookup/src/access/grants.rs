@@ -1,14 +1,16 @@
 //! What upstream has given each credential, and for how long that stands for its answer. Pure.
 //!
-//! - While upstream answers, a grant covers only content by digest that upstream sent to this very credential, at most
-//!   [`GRANT_LIFETIME`] ago. A successful `HEAD` opens no content, since a registry may check access only for `GET`.
-//! - While upstream fails, a credential gets the images that upstream has resolved for it, for [`OUTAGE_GRANT_LIFETIME`] after that.
-//!   Their bytes also need a `GET` of that credential to have succeeded in the repository. If the repository has public content too,
-//!   only what was sent counts. The content service decides whether a tag may still stand for such an image.
+//! - While upstream answers, a grant covers only content by digest that upstream sent to this very
+//!   credential, at most [`GRANT_LIFETIME`] ago. A successful `HEAD` opens no content, since a
+//!   registry may check access only for `GET`.
+//! - While upstream fails, a credential gets the images that upstream has resolved for it, for
+//!   [`OUTAGE_GRANT_LIFETIME`] after that. Their bytes also need a `GET` of that credential to have
+//!   succeeded in the repository. If the repository has public content too, only what was sent
+//!   counts. The content service decides whether a tag may still stand for such an image.
 //! - Revoking a grant ends both.
 //!
-//! A grant also ends with its token's life while upstream answers. A 401 revokes it, and so does a refusal of known
-//! content.
+//! A grant also ends with its token's life while upstream answers. A 401 revokes it, and so does a
+//! refusal of known content.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -132,7 +134,8 @@ impl Grants {
         Some(grant.ends - now)
     }
 
-    /// Whether upstream has sent the credential any content of the repository within the lifetime of a grant.
+    /// Whether upstream has sent the credential any content of the repository within the lifetime
+    /// of a grant.
     pub fn has_read(&self, now: Duration, key: GrantKey) -> bool {
         self.get(key, GrantScope::Read)
             .is_some_and(|grant| now < grant.ends)

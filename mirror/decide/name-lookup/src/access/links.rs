@@ -8,8 +8,9 @@
 //! alone it is downloaded, or of several registries that have each sent all of it. All reads of the
 //! private store need a [`PrivateReadPermit`].
 //!
-//! If a second registry shows a sample of a held blob, the store gives up its copy. The blob is then downloaded from that
-//! registry like any other, once for the cluster. After that both registries have sent it.
+//! If a second registry shows a sample of a held blob, the store gives up its copy. The blob is
+//! then downloaded from that registry like any other, once for the cluster. After that both
+//! registries have sent it.
 
 use std::collections::HashMap;
 use std::io;
@@ -30,10 +31,11 @@ pub struct PrivateLinks {
     store: ContentStore,
     /// Contents with a [`PrivateReadPermit`], and their number.
     opened: Arc<Mutex<HashMap<Digest, usize>>>,
-    /// The registries from which the container runtime has pulled the blobs that the store has taken from it. They count
-    /// as having sent these. Changed only while `opened` is locked.
+    /// The registries from which the container runtime has pulled the blobs that the store has
+    /// taken from it. They count as having sent these. Changed only while `opened` is locked.
     from_runtime: Arc<Mutex<HashMap<Digest, Vec<RegistryName>>>>,
-    /// The links of blobs that the store has given up for a second registry, until it has them again.
+    /// The links of blobs that the store has given up for a second registry, until it has them
+    /// again.
     suspended: Arc<Mutex<HashMap<Digest, ContentLinks>>>,
 }
 
@@ -96,8 +98,8 @@ impl PrivateLinks {
         from_runtime.get(digest).cloned().unwrap_or_default()
     }
 
-    /// Takes a blob that the store lacks from the container runtime, which has pulled it from `registries`. That links
-    /// it to no repository. Blocks.
+    /// Takes a blob that the store lacks from the container runtime, which has pulled it from
+    /// `registries`. That links it to no repository. Blocks.
     pub fn take_from_runtime(
         &self,
         digest: &Digest,
@@ -115,8 +117,8 @@ impl PrivateLinks {
         self.store.take_from_runtime(digest, path)
     }
 
-    /// Drops the links of registries that may have only confirmed a content, and must not get access to what the store
-    /// takes now.
+    /// Drops the links of registries that may have only confirmed a content, and must not get
+    /// access to what the store takes now.
     fn forget_claims(&self, links: Vec<(Repository, Digest)>) {
         log_store_failure(self.store.forget(&RecordsToRemove {
             links,
@@ -175,7 +177,8 @@ impl PrivateLinks {
         }
     }
 
-    /// Links a content whose bytes another node has given out for the repository in an outage, and stores `bytes` if given.
+    /// Links a content whose bytes another node has given out for the repository in an outage, and
+    /// stores `bytes` if given.
     pub async fn add_received(
         &self,
         repository: &Repository,
@@ -193,8 +196,8 @@ impl PrivateLinks {
         }
     }
 
-    /// Starts to download a content from other nodes in an outage, before it is linked. `None` if it is being read for another
-    /// registry.
+    /// Starts to download a content from other nodes in an outage, before it is linked. `None` if
+    /// it is being read for another registry.
     pub fn open_unlinked(
         &self,
         repository: &Repository,
@@ -217,7 +220,8 @@ impl PrivateLinks {
         })
     }
 
-    /// Records which registries have sent a stored content. After a restart, only that ties the runtime's file to its links.
+    /// Records which registries have sent a stored content. After a restart, only that ties the
+    /// runtime's file to its links.
     pub fn keep_senders(&self, digest: &Digest) {
         let _opened = self.opened();
         if self.store.size_of(digest).is_some() {

@@ -1,12 +1,15 @@
 //! Exchanges the credentials that clients give the mirror for the registries' own credentials.
 //!
-//! The mirror signs in when the client itself would have: once for each token that the client fetches. So a changed password or
-//! permission counts as soon as it would without a mirror. A login is kept only for [renewal](super::renewal).
+//! The mirror signs in when the client itself would have: once for each token that the client
+//! fetches. So a changed password or permission counts as soon as it would without a mirror. A
+//! login is kept only for [renewal](super::renewal).
 //!
-//! The registry's token is kept for its life, by login and repository, or until the registry answers 401.
+//! The registry's token is kept for its life, by login and repository, or until the registry
+//! answers 401.
 //!
-//! Registries lock an account after a few failed logins, and one pull shows the mirror its login up to four times: at two entries, for
-//! the manifest and as a blob. So a refusal is remembered for the rest of that pull.
+//! Registries lock an account after a few failed logins, and one pull shows the mirror its login up
+//! to four times: at two entries, for the manifest and as a blob. So a refusal is remembered for
+//! the rest of that pull.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +30,8 @@ use crate::lifetimes::GRANT_LIFETIME;
 
 const MAX_SESSION_BYTES: u64 = 16 << 20;
 const MAX_REPOSITORIES: u64 = 10_000;
-/// containerd fetches a second token this soon after the one with which it has resolved the name. One sign-in serves both.
+/// containerd fetches a second token this soon after the one with which it has resolved the name.
+/// One sign-in serves both.
 const SECOND_TOKEN_WITHIN: Duration = Duration::from_secs(2);
 const REFUSAL_TTL: Duration = Duration::from_secs(3);
 const MAX_REFUSALS: u64 = 10_000;
@@ -119,7 +123,8 @@ impl ClientLogins {
         }
     }
 
-    /// The `Authorization` header for the registry. A slow sign-in goes on after the deadline, and costs a pull one wait.
+    /// The `Authorization` header for the registry. A slow sign-in goes on after the deadline, and
+    /// costs a pull one wait.
     pub async fn authorization(
         &self,
         upstream: &Upstream,
@@ -146,7 +151,8 @@ impl ClientLogins {
             login.key(repository),
             login.account.clone(),
         );
-        // An old sign-in may hang on a connection that an outage has cut, so a new pull does not wait for it.
+        // An old sign-in may hang on a connection that an outage has cut, so a new pull does not
+        // wait for it.
         let since = now
             .checked_sub(timeouts::SLOW_REGISTRY)
             .filter(|_| resolves_name);

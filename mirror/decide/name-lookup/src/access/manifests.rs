@@ -1,6 +1,7 @@
 //! Checks access to a manifest, and reads private manifests from the store or from upstream.
 //!
-//! The check is the client's own `HEAD` or `GET`. Its answer is recorded only once the manifest turns out not to be public.
+//! The check is the client's own `HEAD` or `GET`. Its answer is recorded only once the manifest
+//! turns out not to be public.
 
 use std::time::Duration;
 
@@ -72,8 +73,9 @@ impl AccessChecker {
         }))
     }
 
-    /// Records that a manifest is private content which the client may read. A `HEAD` gets the bytes only if they are held:
-    /// the registry may count or refuse a `GET` that the client has not sent.
+    /// Records that a manifest is private content which the client may read. A `HEAD` gets the
+    /// bytes only if they are held: the registry may count or refuse a `GET` that the client has
+    /// not sent.
     pub async fn private_manifest(
         &self,
         upstream: &Upstream,
@@ -131,8 +133,9 @@ impl AccessChecker {
         })
     }
 
-    /// Removes a tag's private record of `digest`, since the tag resolves to that digest for all clients. If the registry
-    /// gives all accounts the same, any other digest is outdated too, and an outage must not bring it back.
+    /// Removes a tag's private record of `digest`, since the tag resolves to that digest for all
+    /// clients. If the registry gives all accounts the same, any other digest is outdated too, and
+    /// an outage must not bring it back.
     pub fn tag_is_public(
         &self,
         upstream: &Upstream,
@@ -152,10 +155,12 @@ impl AccessChecker {
         }
     }
 
-    /// An account that was given `old` under the tag is now shown the public image, so an outage must not bring `old` back.
+    /// An account that was given `old` under the tag is now shown the public image, so an outage
+    /// must not bring `old` back.
     ///
-    /// `old` may be public too, if it was pulled while anonymous clients were rate limited. Then its record is removed.
-    /// Otherwise other accounts may still be shown `old`. The record is then only withdrawn, so they do not get the public image.
+    /// `old` may be public too, if it was pulled while anonymous clients were rate limited. Then
+    /// its record is removed. Otherwise other accounts may still be shown `old`. The record is then
+    /// only withdrawn, so they do not get the public image.
     pub async fn outdate_tag(
         &self,
         upstream: &Upstream,

@@ -1,7 +1,8 @@
 //! Renews a token that expires while a large private blob is read in ranges.
 //!
-//! A client's login is in memory only while that client waits for the blob, and is used only for that blob's repository. It goes
-//! to the registry's token service, as at the client's first request, and never to a log or another node.
+//! A client's login is in memory only while that client waits for the blob, and is used only for
+//! that blob's repository. It goes to the registry's token service, as at the client's first
+//! request, and never to a log or another node.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -32,7 +33,8 @@ pub struct WaitingLogin {
     all: WaitingLogins,
     blob: BlobKey,
     account: RenewingAccount,
-    /// The last sign-in, and when it ended. The lock is held during a sign-in, so parallel ranges share one.
+    /// The last sign-in, and when it ended. The lock is held during a sign-in, so parallel ranges
+    /// share one.
     last: tokio::sync::Mutex<Option<(Instant, Renewed)>>,
 }
 
@@ -83,7 +85,8 @@ impl WaitingLogins {
 }
 
 impl WaitingLogin {
-    /// A credential from a sign-in that has ended after `since`. A refused login is not sent again, which could lock its account.
+    /// A credential from a sign-in that has ended after `since`. A refused login is not sent again,
+    /// which could lock its account.
     pub async fn renew(&self, upstream: &Upstream, since: Instant) -> Renewed {
         let mut last = self.last.lock().await;
         if let Some((ended_at, renewed)) = &*last

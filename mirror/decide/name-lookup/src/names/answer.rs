@@ -154,8 +154,8 @@ pub fn digest_of(target: &ResolveTarget) -> Option<&Digest> {
     }
 }
 
-/// Converts another node's reply; `None` if it does not match the request. The bytes were verified against their digest
-/// on arrival.
+/// Converts another node's reply; `None` if it does not match the request. The bytes were verified
+/// against their digest on arrival.
 pub(super) fn accept(
     reply: ResolveReply,
     target: &ResolveTarget,

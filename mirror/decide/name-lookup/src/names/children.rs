@@ -1,21 +1,23 @@
 //! The records of what a manifest refers to.
 //!
-//! The blobs that a public manifest lists become links of its repository, with their sizes, so pulling them needs no
-//! further look-up. Upstream is asked again only if manifests disagree about a size, or a blob has another size than
-//! its manifest says. A link gives no access to held bytes: those need a proof.
+//! The blobs that a public manifest lists become links of its repository, with their sizes, so
+//! pulling them needs no further look-up. Upstream is asked again only if manifests disagree about
+//! a size, or a blob has another size than its manifest says. A link gives no access to held bytes:
+//! those need a proof.
 
 use darner_mirror_store::LinkRecord;
 use darner_proto::digest::Digest;
 use darner_proto::oci::{DescriptorKind, Manifest};
 
-/// The blobs and manifests that the manifest in `bytes` refers to. Empty if it cannot be parsed: their sizes are then
-/// requested one by one.
+/// The blobs and manifests that the manifest in `bytes` refers to. Empty if it cannot be parsed:
+/// their sizes are then requested one by one.
 pub fn links(bytes: &[u8]) -> Vec<(Digest, LinkRecord)> {
     let entries = Manifest::parse(bytes).map(|manifest| manifest.entries);
     let links = entries.into_iter().flatten().filter_map(|entry| {
         let (manifest, media_type) = match entry.kind {
             DescriptorKind::Foreign => return None,
-            // An index may be wrong about a manifest's media type; only upstream or the manifest itself is trusted.
+            // An index may be wrong about a manifest's media type; only upstream or the manifest
+            // itself is trusted.
             DescriptorKind::Manifest => (true, String::new()),
             DescriptorKind::Config | DescriptorKind::Layer => (false, entry.media_type),
         };

@@ -1,10 +1,12 @@
-//! Decides which look-up a caller may share, so that a pull sees every push that has ended before it began.
+//! Decides which look-up a caller may share, so that a pull sees every push that has ended before
+//! it began.
 //!
-//! A look-up that began before the caller arrived may have missed a push. Its answer is used only for content by digest, or for a
-//! tag that `tag_ttl` lets nodes cache, and only if it has not found the name missing.
+//! A look-up that began before the caller arrived may have missed a push. Its answer is used only
+//! for content by digest, or for a tag that `tag_ttl` lets nodes cache, and only if it has not
+//! found the name missing.
 //!
-//! A node has one anonymous check of a name under way. At a slow registry it starts one every 1.5 seconds. With seeds, only the
-//! owner sends these.
+//! A node has one anonymous check of a name under way. At a slow registry it starts one every 1.5
+//! seconds. With seeds, only the owner sends these.
 
 use std::hash::Hash;
 use std::time::Duration;
@@ -21,7 +23,8 @@ pub(super) const UPSTREAM_PACING: Duration = Duration::from_millis(1500);
 /// Look-ups on the way to the request wait only briefly, since the waits add up.
 pub(super) const NODE_PACING: Duration = Duration::from_millis(25);
 
-/// The answer for a caller that arrived at `since`. `lookup` runs if no flight will do, and `may_be_old` says that an earlier one may.
+/// The answer for a caller that arrived at `since`. `lookup` runs if no flight will do, and
+/// `may_be_old` says that an earlier one may.
 pub(super) async fn join<K: Hash + Eq + Clone + Send + 'static>(
     flights: &Flights<K, LookupAnswer>,
     (key, since): (K, Instant),

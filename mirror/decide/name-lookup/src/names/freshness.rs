@@ -1,7 +1,8 @@
 //! When upstream's answers become stale and expire: pure arithmetic over unix milliseconds.
 //!
-//! A repository counts as public for ten minutes after the registry has sent any of its content anonymously. Its blobs
-//! are served without a request in that time. In an outage, `tag_stale` may limit how long stale answers are served.
+//! A repository counts as public for ten minutes after the registry has sent any of its content
+//! anonymously. Its blobs are served without a request in that time. In an outage, `tag_stale` may
+//! limit how long stale answers are served.
 
 use std::time::Duration;
 
@@ -27,8 +28,9 @@ pub(super) struct RecordAge {
 
 /// Rates an answer that upstream gave at `answered_ms`.
 ///
-/// An answer from the future, left by a clock that was set back, has an unknown age. It is stale, and expires when it has
-/// been `known_for` the whole time that is allowed. It reports the highest age, so that it outranks no other answer.
+/// An answer from the future, left by a clock that was set back, has an unknown age. It is stale,
+/// and expires when it has been `known_for` the whole time that is allowed. It reports the highest
+/// age, so that it outranks no other answer.
 pub(super) fn classify(
     answered_ms: u64,
     now_ms: u64,
@@ -55,20 +57,20 @@ pub(super) fn classify(
     RecordAge { age_ms, state }
 }
 
-/// Whether an answer replaces the stored record: if it is no older, or the record is from the future. A record from a
-/// clock that was ahead would otherwise block all updates until its time.
+/// Whether an answer replaces the stored record: if it is no older, or the record is from the
+/// future. A record from a clock that was ahead would otherwise block all updates until its time.
 pub(super) fn replaces(answered_ms: u64, known_ms: u64, now_ms: u64) -> bool {
     answered_ms >= known_ms || known_ms > now_ms
 }
 
-/// How many more milliseconds a "public" verdict of this age is valid: within [`PUBLIC_FOR`], or within
-/// [`MAX_STALE_AGE`] for a stale answer.
+/// How many more milliseconds a "public" verdict of this age is valid: within [`PUBLIC_FOR`], or
+/// within [`MAX_STALE_AGE`] for a stale answer.
 pub(super) fn public_left(age_ms: u64, stale: bool) -> u64 {
     verdict_life(stale).saturating_sub(age_ms)
 }
 
-/// The inverse of [`public_left`] at the receiving node: the time of the verdict. It counts from `requested_ms`, when the
-/// request was sent, so that transit time never extends the verdict.
+/// The inverse of [`public_left`] at the receiving node: the time of the verdict. It counts from
+/// `requested_ms`, when the request was sent, so that transit time never extends the verdict.
 pub(super) fn public_since(requested_ms: u64, left_ms: u64, stale: bool) -> u64 {
     let life = verdict_life(stale);
     (requested_ms + left_ms.min(life)).saturating_sub(life)

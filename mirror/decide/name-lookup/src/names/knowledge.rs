@@ -1,5 +1,5 @@
-//! The manifests that this node knows to exist, for its own [probes](darner_mirror_upstream::Upstream::probe) and for those of
-//! other nodes.
+//! The manifests that this node knows to exist, for its own
+//! [probes](darner_mirror_upstream::Upstream::probe) and for those of other nodes.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -23,7 +23,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::Resolver;
 use super::nodes::OtherNodes;
 
-/// A probe that has a public name waits this long for slower nodes, since a hanging manifest then takes five more seconds.
+/// A probe that has a public name waits this long for slower nodes, since a hanging manifest then
+/// takes five more seconds.
 const FURTHER_NAMES: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -55,8 +56,8 @@ impl NodeKnowledge {
         known
     }
 
-    /// An index may list a manifest that the registry lacks, so only one that the store holds is known to exist. An owner may
-    /// hold none, but has had the registry confirm its tags.
+    /// An index may list a manifest that the registry lacks, so only one that the store holds is
+    /// known to exist. An owner may hold none, but has had the registry confirm its tags.
     fn manifest_in(&self, repository: &Repository) -> Option<KnownManifest> {
         let store = &self.nodes.records.store;
         let held = store

@@ -1,10 +1,12 @@
 //! Has registries confirm the images that the container runtime has pulled without this node.
 //!
-//! A manifest is public once the registry has sent it, which costs the cluster one `GET`. Docker Hub counts that as a pull. So at a
-//! registry with `public_registry`, a `HEAD` is enough for a manifest that containerd has labelled with the repository.
+//! A manifest is public once the registry has sent it, which costs the cluster one `GET`. Docker
+//! Hub counts that as a pull. So at a registry with `public_registry`, a `HEAD` is enough for a
+//! manifest that containerd has labelled with the repository.
 //!
-//! A tag that the runtime has pulled past this node has the time of the runtime's record. That keeps older images from being served,
-//! and the tag's image is served once the owners have confirmed it. Without such a time, a tag dates from before all pulls.
+//! A tag that the runtime has pulled past this node has the time of the runtime's record. That
+//! keeps older images from being served, and the tag's image is served once the owners have
+//! confirmed it. Without such a time, a tag dates from before all pulls.
 
 use bytes::Bytes;
 use darner_mirror_upstream::declared_media_type;
@@ -42,7 +44,8 @@ pub struct RuntimeManifest {
     pub bytes: Bytes,
     /// When the runtime wrote the file, in Unix milliseconds.
     pub pulled_ms: u64,
-    /// The runtime has labelled it with the repository, and it is neither imported nor known as private.
+    /// The runtime has labelled it with the repository, and it is neither imported nor known as
+    /// private.
     pub is_from_repository: bool,
 }
 
@@ -68,8 +71,8 @@ impl RuntimeManifest {
 }
 
 impl Resolver {
-    /// Records that an image is part of a repository, if the registry has its manifest and its configuration there. That says
-    /// nothing about its layers.
+    /// Records that an image is part of a repository, if the registry has its manifest and its
+    /// configuration there. That says nothing about its layers.
     pub fn learn_image<'a>(
         &'a self,
         repository: &'a Repository,
@@ -87,8 +90,8 @@ impl Resolver {
         })
     }
 
-    /// As [`Resolver::learn_image`], in a repository that has been [`LearnImageOutcome::Private`]. It begins with a renewal,
-    /// whose answer the owners share among all nodes.
+    /// As [`Resolver::learn_image`], in a repository that has been [`LearnImageOutcome::Private`].
+    /// It begins with a renewal, whose answer the owners share among all nodes.
     pub fn learn_private_image<'a>(
         &'a self,
         repository: &'a Repository,
@@ -103,8 +106,9 @@ impl Resolver {
         })
     }
 
-    /// Records a name under which the runtime has `manifest`, if [`Resolver::learn_image`] has found that manifest or one that
-    /// it lists to be public. From then on it is [renewed](super::renewal) like any other. `pulled_ms` is the time of the runtime's record.
+    /// Records a name under which the runtime has `manifest`, if [`Resolver::learn_image`] has
+    /// found that manifest or one that it lists to be public. From then on it is
+    /// [renewed](super::renewal) like any other. `pulled_ms` is the time of the runtime's record.
     pub fn learn_name<'a>(
         &'a self,
         repository: &'a Repository,
@@ -132,7 +136,8 @@ impl Resolver {
             let mut name = manifest.named(repository, reference.clone());
             name.pulled_ms = pulled_ms.unwrap_or(name.pulled_ms);
             self.keep_runtime_tag(&name);
-            // The tag may have returned to an image that this node has served, which only the registry can tell.
+            // The tag may have returned to an image that this node has served, which only the
+            // registry can tell.
             let known = records.store.tag(repository, tag);
             let may_be_news = known.is_none_or(|it| Some(it.checked_ms) < pulled_ms);
             if records.store.tag_vouches(repository, tag) && !may_be_news {
@@ -142,10 +147,11 @@ impl Resolver {
         })
     }
 
-    /// Records a tag of the runtime without any request. The runtime may have given the image this name itself, so the record
-    /// vouches only once the owners confirm it.
+    /// Records a tag of the runtime without any request. The runtime may have given the image this
+    /// name itself, so the record vouches only once the owners confirm it.
     ///
-    /// The runtime's time is the end of a pull, which may have got a held tag. So it does not apply to an image that this node has served.
+    /// The runtime's time is the end of a pull, which may have got a held tag. So it does not apply
+    /// to an image that this node has served.
     pub fn keep_runtime_tag(&self, name: &HeldName) {
         let (records, repository) = (&self.nodes.records, &name.repository);
         let Reference::Tag(tag) = &name.reference else {

@@ -1,8 +1,9 @@
-//! One look-up: the owners come first, then the registry. It ends with the registry's answer or with a failure, and never with an
-//! old record.
+//! One look-up: the owners come first, then the registry. It ends with the registry's answer or
+//! with a failure, and never with an old record.
 //!
-//! A node that can reach the registry gets its answer, whatever the owners do: an owner may have no route to the registry, or be
-//! treated differently by it. So this node checks an owner's bad news, and overtakes an owner that takes long.
+//! A node that can reach the registry gets its answer, whatever the owners do: an owner may have no
+//! route to the registry, or be treated differently by it. So this node checks an owner's bad news,
+//! and overtakes an owner that takes long.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -113,8 +114,9 @@ impl Lookup<'_> {
         None
     }
 
-    /// Asks the registry after `head_start`. A `HEAD` comes first, so that a registry that is slow for all nodes sends its manifest
-    /// once: an owner that is as fast as this node has its `GET` answered after as long again.
+    /// Asks the registry after `head_start`. A `HEAD` comes first, so that a registry that is slow
+    /// for all nodes sends its manifest once: an owner that is as fast as this node has its `GET`
+    /// answered after as long again.
     async fn overtake(&self, head_start: Duration) -> LookupAnswer {
         sleep(head_start).await;
         if let ResolveTarget::Manifest(reference) = self.target {
@@ -155,8 +157,8 @@ impl Lookup<'_> {
             .unwrap_or(answer)
     }
 
-    /// A seed's refusal stands if this node gets no response. It is not checked if the client's own request follows anyway, as for a
-    /// private repository, unless it would withdraw a record.
+    /// A seed's refusal stands if this node gets no response. It is not checked if the client's own
+    /// request follows anyway, as for a private repository, unless it would withdraw a record.
     async fn check_refusal_of_seed(&self, refusal: LookupRefusal) -> LookupAnswer {
         use FailureCause::{RefusesAll, RefusesWhileDown, Status};
         let (records, repository) = (&self.resolver.nodes.records, self.repository);

@@ -1,7 +1,8 @@
 //! Asks other nodes about a repository, and records their answers.
 //!
-//! Schedulers must learn neither names nor digests of private content. So the search for holders sends them a hash of the
-//! repository's name, and the digest or a hash of the tag only if a node has seen that repository public.
+//! Schedulers must learn neither names nor digests of private content. So the search for holders
+//! sends them a hash of the repository's name, and the digest or a hash of the tag only if a node
+//! has seen that repository public.
 
 use std::time::Duration;
 
@@ -55,7 +56,8 @@ impl OtherNodes {
         owners::all(repository, &self.swarm.owners_for(repository))
     }
 
-    /// The owners as they would be without this node. So two nodes know what this one has pulled, also if it is an owner and fails.
+    /// The owners as they would be without this node. So two nodes know what this one has pulled,
+    /// also if it is an owner and fails.
     pub(super) fn other_owners(&self, repository: &Repository) -> Vec<Host> {
         let mut candidates = self.swarm.owners_for(repository);
         candidates.retain(|it| it.id != self.swarm.me().id);
@@ -68,8 +70,8 @@ impl OtherNodes {
         is_seed(self.swarm.me()) || self.swarm.owners_for(repository).iter().any(is_seed)
     }
 
-    /// The answer of an owner, however long the registry takes for it. When it is slow, all owners are pinged, so that two silent
-    /// ones cost one wait.
+    /// The answer of an owner, however long the registry takes for it. When it is slow, all owners
+    /// are pinged, so that two silent ones cost one wait.
     pub(super) async fn ask_owner(
         &self,
         owner: &Host,
@@ -132,8 +134,8 @@ impl OtherNodes {
         let _ = timeout(timeouts::HELD_RECORD, asked).await;
     }
 
-    /// Records the withdrawal of `target` or of its repository, if an owner has one. It also records the content that an owner holds,
-    /// since a search for holders needs a scheduler.
+    /// Records the withdrawal of `target` or of its repository, if an owner has one. It also
+    /// records the content that an owner holds, since a search for holders needs a scheduler.
     pub(super) async fn learn_withdrawal(&self, repository: &Repository, target: &ResolveTarget) {
         let (owners, request) = (
             self.other_owners(repository),
@@ -147,8 +149,8 @@ impl OtherNodes {
         .await;
     }
 
-    /// Fetches a manifest from the mirror that owns the repository. `None` if the owners are seeds, which read upstream
-    /// themselves.
+    /// Fetches a manifest from the mirror that owns the repository. `None` if the owners are seeds,
+    /// which read upstream themselves.
     pub(super) async fn manifest_from_mirror(
         &self,
         repository: &Repository,
@@ -212,7 +214,8 @@ impl OtherNodes {
         Some(reply)
     }
 
-    /// Asks another node and records the content that it has found. `None` if no usable answer arrives in time.
+    /// Asks another node and records the content that it has found. `None` if no usable answer
+    /// arrives in time.
     pub(super) async fn ask_node(
         &self,
         host: &Host,
@@ -245,8 +248,8 @@ impl OtherNodes {
         Some(answer)
     }
 
-    /// Whether another node's answer may be older than a withdrawal that this node knows of. A seed that has just asked upstream
-    /// knows better, and an owner's old record is no answer.
+    /// Whether another node's answer may be older than a withdrawal that this node knows of. A seed
+    /// that has just asked upstream knows better, and an owner's old record is no answer.
     fn is_outdated(
         &self,
         request: &ResolveRequest,
@@ -306,7 +309,8 @@ impl OtherNodes {
         }
     }
 
-    /// The first answer of the nodes that hold the repository's records or the content, which `target` names by digest.
+    /// The first answer of the nodes that hold the repository's records or the content, which
+    /// `target` names by digest.
     pub(super) async fn ask_holders(
         &self,
         repository: &Repository,
@@ -342,7 +346,8 @@ impl OtherNodes {
         target: &ResolveTarget,
     ) -> (Vec<Host>, Vec<Host>) {
         let of_records = self.swarm.find(&repository_key(repository)).await;
-        // No node has seen the repository public. It may be private, and then schedulers must not learn its digests.
+        // No node has seen the repository public. It may be private, and then schedulers must not
+        // learn its digests.
         if of_records.is_empty() {
             return Default::default();
         }
@@ -367,7 +372,8 @@ impl OtherNodes {
         if records.store.withdrawn_at(repository, name).is_some() {
             return false;
         }
-        // Clients ask for each blob before they push it, and a pull has got its links from the manifest.
+        // Clients ask for each blob before they push it, and a pull has got its links from the
+        // manifest.
         let asks_cluster = is_of_repository || matches!(target, ResolveTarget::Manifest(_));
         let is_announced = async {
             // Without a scheduler, the search would find no holder of any name.

@@ -1,9 +1,10 @@
 //! Decides which nodes a look-up asks, and which it trusts. Pure.
 //!
-//! Any node may answer for a digest, since the bytes can be verified. A tag cannot be verified, so only seeds are asked
-//! for tags; without seeds each node asks upstream itself.
+//! Any node may answer for a digest, since the bytes can be verified. A tag cannot be verified, so
+//! only seeds are asked for tags; without seeds each node asks upstream itself.
 //!
-//! A repository's owners are the first seeds in rendezvous order for it, or the first mirrors if there are no seeds.
+//! A repository's owners are the first seeds in rendezvous order for it, or the first mirrors if
+//! there are no seeds.
 
 use darner_mirror_peer_client::MAX_OWNERS;
 use darner_proto::id::{Host, HostId, Role, repository_key};
@@ -34,7 +35,8 @@ pub(super) fn owners(repository: &Repository, candidates: &[Host], me: &HostId) 
     all.take_while(|host| host.id != *me).collect()
 }
 
-/// Other nodes to ask, deduplicated: holders of the content or the tag first, then holders of the repository's records.
+/// Other nodes to ask, deduplicated: holders of the content or the tag first, then holders of the
+/// repository's records.
 pub(super) fn holders(of_content: Vec<Host>, of_records: Vec<Host>, me: &HostId) -> Vec<Host> {
     let mut chosen: Vec<Host> = Vec::new();
     for host in of_content.into_iter().chain(of_records) {

@@ -1,10 +1,10 @@
 //! What this node knows of repositories: reads and writes the store's records of them.
 //!
-//! A record is used only if it is within the [`StalenessLimit`] and its repository is still public. A manifest's record also
-//! needs the manifest's bytes. By digest it is fresh only for a few minutes after upstream confirmed that very manifest: the
-//! registry may block or delete one image of a repository.
-//! That confirmation lasts five minutes, or `tag_ttl`. It ends early when upstream refuses a tag that meant the
-//! manifest.
+//! A record is used only if it is within the [`StalenessLimit`] and its repository is still public.
+//! A manifest's record also needs the manifest's bytes. By digest it is fresh only for a few
+//! minutes after upstream confirmed that very manifest: the registry may block or delete one image
+//! of a repository. That confirmation lasts five minutes, or `tag_ttl`. It ends early when upstream
+//! refuses a tag that meant the manifest.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +74,8 @@ pub(super) struct Records {
     pub(super) store: ContentStore,
     pub(super) upstreams: Upstreams,
     swarm: SwarmHandle,
-    /// When each time in the future was first found in a record. The monotonic clock measures from there.
+    /// When each time in the future was first found in a record. The monotonic clock measures from
+    /// there.
     future_times: Arc<LazyCache<u64, Instant>>,
     /// When upstream last confirmed each manifest to an anonymous client.
     pub(super) confirmed: Arc<LazyCache<(Repository, Digest), Instant>>,
@@ -102,7 +103,8 @@ impl Records {
             .map_or(0, |upstream| freshness::millis(upstream.tag_ttl()))
     }
 
-    /// Without `tag_stale`, the names that nodes renew do not expire, since a renewal would have found their withdrawal.
+    /// Without `tag_stale`, the names that nodes renew do not expire, since a renewal would have
+    /// found their withdrawal.
     fn lifetimes(
         &self,
         upstream: &Upstream,
@@ -132,7 +134,8 @@ impl Records {
         }
     }
 
-    /// A node stops renewing a deleted image. With only such images, it would not notice that their repository turns private.
+    /// A node stops renewing a deleted image. With only such images, it would not notice that their
+    /// repository turns private.
     fn renews_any_image(&self, repository: &Repository) -> bool {
         self.store
             .manifests_of(repository)
@@ -171,7 +174,8 @@ impl Records {
         Some(found)
     }
 
-    /// What this node tells others about a public tag. `is_removed` says that the registry has reported it missing.
+    /// What this node tells others about a public tag. `is_removed` says that the registry has
+    /// reported it missing.
     pub(super) fn claims(
         &self,
         repository: &Repository,
@@ -213,7 +217,8 @@ impl Records {
         record.into_iter().chain(withdrawal).collect()
     }
 
-    /// When this node stops serving the repository in an outage, or a tag of it. This does not count as a use.
+    /// When this node stops serving the repository in an outage, or a tag of it. This does not
+    /// count as a use.
     pub(super) fn served_until_ms(
         &self,
         repository: &Repository,
@@ -362,7 +367,8 @@ impl Records {
         size.is_some_and(|size| size <= MAX_MANIFEST)
     }
 
-    /// A held manifest that the repository's registry has sent. A `HEAD` or an index can name any digest.
+    /// A held manifest that the repository's registry has sent. A `HEAD` or an index can name any
+    /// digest.
     pub(super) async fn bytes(&self, repository: &Repository, digest: &Digest) -> Option<Bytes> {
         if !is_manifest_proved(&self.store, repository, digest) {
             return None;
@@ -412,7 +418,8 @@ impl Records {
         self.store.link(repository, digest)
     }
 
-    /// Stores a manifest and its links. A full store keeps what it can: the answer does not depend on it.
+    /// Stores a manifest and its links. A full store keeps what it can: the answer does not depend
+    /// on it.
     pub(super) async fn keep_manifest(
         &self,
         repository: &Repository,
@@ -434,8 +441,8 @@ impl Records {
         log_failure(repository, self.store.add_links(repository, &links));
     }
 
-    /// A manifest's links; existing records take precedence. If two manifests disagree about a size, the link is
-    /// forgotten so that upstream is asked.
+    /// A manifest's links; existing records take precedence. If two manifests disagree about a
+    /// size, the link is forgotten so that upstream is asked.
     fn merged_links(&self, repository: &Repository, bytes: &Bytes) -> Vec<(Digest, LinkRecord)> {
         let mut links = children::links(bytes);
         let mut forgotten = RecordsToRemove::default();
@@ -472,8 +479,8 @@ impl Records {
         );
     }
 
-    /// Records what a tag resolves to, unless this node has a newer record. One that vouches outranks one of the same digest that
-    /// does not.
+    /// Records what a tag resolves to, unless this node has a newer record. One that vouches
+    /// outranks one of the same digest that does not.
     pub(super) fn keep_tag(&self, repository: &Repository, tag: &Tag, record: &ClaimedRecord) {
         let (store, digest) = (&self.store, record.digest);
         let (known, vouches) = (
@@ -481,7 +488,8 @@ impl Records {
             record.weight == RecordWeight::Vouching,
         );
         let is_same = known.as_ref().is_some_and(|it| it.digest == digest);
-        // An owner backdates a tag that has moved on before it could confirm it. This node still knows when it was pulled.
+        // An owner backdates a tag that has moved on before it could confirm it. This node still
+        // knows when it was pulled.
         let checked_ms = match &known {
             Some(known) if is_same && is_backdated(record.pulled_ms) => {
                 known.checked_ms.max(record.pulled_ms)

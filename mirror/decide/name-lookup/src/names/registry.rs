@@ -8,9 +8,10 @@
 //!
 //! Any successful anonymous request for content also confirms that the repository is public.
 //!
-//! A refusal is [judged](crate::judge). A registry that has just returned passes the probe, although its gateway has refused the
-//! request a moment earlier. So a refusal withdraws a held name only if the registry repeats it. A slow refusal is no gateway's, and
-//! stands at once: its repetition could outlast the wait for a held name, and the client would get the deleted image.
+//! A refusal is [judged](crate::judge). A registry that has just returned passes the probe,
+//! although its gateway has refused the request a moment earlier. So a refusal withdraws a held
+//! name only if the registry repeats it. A slow refusal is no gateway's, and stands at once: its
+//! repetition could outlast the wait for a held name, and the client would get the deleted image.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,9 +42,11 @@ use crate::flights::Flights;
 use crate::judge::{Judgement, RefusedSender, judge_refusal};
 use crate::served_from::ServedFrom;
 
-/// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
+/// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if
+/// it is shorter.
 const NOT_FOUND_TTL: Duration = Duration::from_secs(10);
-/// A 404 this soon after another response needs no probe, as for the signature of an image that has just been resolved.
+/// A 404 this soon after another response needs no probe, as for the signature of an image that has
+/// just been resolved.
 const ROUTED_FOR: Duration = Duration::from_secs(2);
 /// The maximum number of cached "not found" answers.
 const MAX_NOT_FOUND: u64 = 10_000;
@@ -160,7 +163,8 @@ impl RegistryChecks {
         }
     }
 
-    /// The digest that a `HEAD` gets for a name. Only a refusal is recorded, and no manifest is read.
+    /// The digest that a `HEAD` gets for a name. Only a refusal is recorded, and no manifest is
+    /// read.
     pub(super) async fn head(
         &self,
         repository: &Repository,
@@ -262,8 +266,8 @@ impl RunningCheck {
         }
     }
 
-    /// Whether a firewall, or a gateway without a route, may have sent the refusal. Its withdrawal would outrank the records of
-    /// nodes that are down at the moment.
+    /// Whether a firewall, or a gateway without a route, may have sent the refusal. Its withdrawal
+    /// would outrank the records of nodes that are down at the moment.
     fn may_be_of_gateway(&self, refusal: &UpstreamRefusal) -> bool {
         let (repository, target) = (&self.repository, &self.target);
         let registry = self.upstream.status(None);
@@ -273,7 +277,8 @@ impl RunningCheck {
         match refusal.status {
             StatusCode::NOT_FOUND => {
                 let withdrawn_at = self.records().store.withdrawn_at(repository, Some(target));
-                // A gateway refuses all names alike, so its 404 must not show which were refused before.
+                // A gateway refuses all names alike, so its 404 must not show which were refused
+                // before.
                 let lacks_route = registry.health == RegistryHealth::Down(DownCause::NoRoute);
                 !is_routed
                     && matches!(target, ResolveTarget::Manifest(_))
@@ -388,7 +393,8 @@ impl RunningCheck {
             Ok(Err(refusal)) => return Err(CheckFailure::Refused(refusal)),
             Err(error) => return Err(self.failure_of(&error)),
         };
-        // Some registries find any blob with `HEAD`. For a blob that no node holds, the download is the `GET` that decides.
+        // Some registries find any blob with `HEAD`. For a blob that no node holds, the download is
+        // the `GET` that decides.
         if records.linked(repository, digest).is_none()
             && !self.upstream.head_proves_access()
             && (records.store.size_of(digest).is_some()
@@ -458,7 +464,8 @@ impl RunningCheck {
         Some(found.with_manifest(media_type, content))
     }
 
-    /// The registry has just named the digest, so the age of the other node's record does not matter.
+    /// The registry has just named the digest, so the age of the other node's record does not
+    /// matter.
     fn fresh(&self, manifest: &PublicContent) -> PublicContent {
         let found = PublicContent::new(manifest.digest, 0, manifest.from, self.age_ms());
         found.with_manifest(manifest.media_type.clone(), manifest.content.clone())
@@ -526,8 +533,9 @@ impl RunningCheck {
         }
     }
 
-    /// Whether the target may still be served after upstream has removed it. Then "not found" is cached, or every pull on
-    /// every node would ask again. It is not cached for an unknown tag: a client may be waiting for its push.
+    /// Whether the target may still be served after upstream has removed it. Then "not found" is
+    /// cached, or every pull on every node would ask again. It is not cached for an unknown tag: a
+    /// client may be waiting for its push.
     fn is_kept(&self) -> bool {
         !self.upstream.keep_removed().is_zero()
             && (digest_of(&self.target).is_some()

@@ -1,9 +1,11 @@
-//! The owners confirm the names of held images at the registry, and holders learn the result from them.
+//! The owners confirm the names of held images at the registry, and holders learn the result from
+//! them.
 //!
-//! A node tells both owners of each tag that the registry has resolved for it, so that two nodes vouch for a changed digest. It
-//! tells them again at each renewal, which finds out whether the name still exists. An owner sends a `HEAD` for the name, and one for
-//! the held digest if the tag has moved on. Registries count neither as a pull. A renewal never moves a tag: in an outage, a tag
-//! resolves to what the registry last named for a pull.
+//! A node tells both owners of each tag that the registry has resolved for it, so that two nodes
+//! vouch for a changed digest. It tells them again at each renewal, which finds out whether the
+//! name still exists. An owner sends a `HEAD` for the name, and one for the held digest if the tag
+//! has moved on. Registries count neither as a pull. A renewal never moves a tag: in an outage, a
+//! tag resolves to what the registry last named for a pull.
 
 use std::time::Duration;
 
@@ -58,7 +60,8 @@ pub enum RenewalOutcome {
     Unanswered,
 }
 
-/// The registry's recent answers to this owner, so that its requests do not grow with the number of holders.
+/// The registry's recent answers to this owner, so that its requests do not grow with the number of
+/// holders.
 #[derive(Debug)]
 pub(super) struct RenewalChecks(LazyCache<(Repository, Reference), HeadAnswer>);
 
@@ -98,8 +101,8 @@ impl HeldName {
         ResolveTarget::Manifest(self.reference.clone())
     }
 
-    /// Whether the name needs a renewal at `now_ms`. Each name has its own moment in the interval, the same on all nodes, which
-    /// spreads the requests.
+    /// Whether the name needs a renewal at `now_ms`. Each name has its own moment in the interval,
+    /// the same on all nodes, which spreads the requests.
     pub fn is_due(&self, answered_ms: u64, now_ms: u64) -> bool {
         let hash =
             Digest::sha256(format!("{}:{}", self.repository, self.reference).as_bytes()).to_wire();
@@ -132,7 +135,8 @@ impl HeldName {
 }
 
 impl OtherNodes {
-    /// Has the other owners confirm a tag that the registry has just resolved for this node. Works in the background.
+    /// Has the other owners confirm a tag that the registry has just resolved for this node. Works
+    /// in the background.
     pub(super) fn tell_owners(&self, name: HeldName) {
         let nodes = self.clone();
         self.shutdown
@@ -143,8 +147,9 @@ impl OtherNodes {
             }));
     }
 
-    /// The other owners' claims, and whether this node is an owner too. They are asked in turn, so that a second seed can copy the
-    /// first one's answer. If no seed can confirm the name, the mirrors that would own it are asked too.
+    /// The other owners' claims, and whether this node is an owner too. They are asked in turn, so
+    /// that a second seed can copy the first one's answer. If no seed can confirm the name, the
+    /// mirrors that would own it are asked too.
     async fn ask_to_confirm(&self, mut owners: Vec<Host>, name: &HeldName) -> (Claims, bool) {
         let (mut claims, me) = (Claims::new(), self.swarm.me());
         let are_seeds = me.role != Role::Seed && owners.iter().any(|it| it.role == Role::Seed);
@@ -261,7 +266,8 @@ impl Resolver {
         })
     }
 
-    /// Returns the record of a name that is a digest, which the store does not keep. Fails like [`HeadAnswer::named`].
+    /// Returns the record of a name that is a digest, which the store does not keep. Fails like
+    /// [`HeadAnswer::named`].
     async fn confirm(
         &self,
         name: &HeldName,
@@ -312,7 +318,8 @@ impl Resolver {
             .store
             .tag(repository, tag)
             .filter(|_| nodes.records.store.tag_vouches(repository, tag));
-        // An answer from before the holder's pull will do only for a record that already has its digest.
+        // An answer from before the holder's pull will do only for a record that already has its
+        // digest.
         let is_news =
             !choose_tag(&claims, TagTrust::default()).is_ok_and(|it| it.digest == name.digest);
         let (current, mut seen_ms) = self
@@ -360,7 +367,8 @@ impl Resolver {
         .await
     }
 
-    /// A registry may block only the `GET` of a manifest. So after a refusal, a `HEAD` is not enough.
+    /// A registry may block only the `GET` of a manifest. So after a refusal, a `HEAD` is not
+    /// enough.
     async fn keep_confirmed(
         &self,
         name: &HeldName,
@@ -387,7 +395,8 @@ impl Resolver {
             .map_or(Ok(()), |_| Err(None))
     }
 
-    /// The digest that the registry has named for `reference` after `since_ms`, and when. All holders share one request.
+    /// The digest that the registry has named for `reference` after `since_ms`, and when. All
+    /// holders share one request.
     async fn head(
         &self,
         name: &HeldName,

@@ -1,7 +1,7 @@
 //! Finds what the cluster holds under a name, after the registry has failed or has removed it.
 //!
-//! Content by digest can be verified, so any node may deliver it. For a tag this collects the nodes' claims, and
-//! [`choose_tag`] decides.
+//! Content by digest can be verified, so any node may deliver it. For a tag this collects the
+//! nodes' claims, and [`choose_tag`] decides.
 
 use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Repository, Tag};
@@ -22,7 +22,8 @@ use super::{PublicContent, Resolver};
 pub type Claims = Vec<(ClaimSource, TagClaim)>;
 
 impl OtherNodes {
-    /// This node's claims about a public tag, and all claims of the owners, of some holders and of the `further` nodes.
+    /// This node's claims about a public tag, and all claims of the owners, of some holders and of
+    /// the `further` nodes.
     pub(super) async fn search_tag(&self, question: &ClaimQuestion, further: Vec<Host>) -> Claims {
         let (repository, target) = (
             &question.repository,
@@ -30,7 +31,8 @@ impl OtherNodes {
         );
         let owners = self.other_owners(repository);
         let holders = async {
-            // Without a scheduler the search takes long, and this node's own record can do without it.
+            // Without a scheduler the search takes long, and this node's own record can do without
+            // it.
             let has_record = self.records.has_record(repository, &target);
             let limit = if has_record {
                 timeouts::HELD_RECORD
@@ -125,7 +127,8 @@ impl Resolver {
         })
     }
 
-    /// Whether another node has announced public records of the repository. A node that has just started waits for a scheduler.
+    /// Whether another node has announced public records of the repository. A node that has just
+    /// started waits for a scheduler.
     pub fn has_holder<'a>(
         &'a self,
         repository: &'a Repository,
@@ -154,7 +157,8 @@ impl Resolver {
             .keep_name(repository, &Reference::Tag(tag.clone()), record);
     }
 
-    /// Public content by digest, from this node or a holder, unless this node or an owner knows that it is withdrawn.
+    /// Public content by digest, from this node or a holder, unless this node or an owner knows
+    /// that it is withdrawn.
     pub fn held<'a>(
         &'a self,
         repository: &'a Repository,

@@ -1,11 +1,12 @@
 //! Keeps what upstream has withdrawn from coming back in an outage.
 //!
-//! A node records each refusal that [`judge`](crate::judge) takes for a withdrawal, with its time. From then on it uses neither its
-//! own record nor an older one of another node, until upstream serves the name again. With `keep_removed`, only the refusal of a
-//! whole repository has that effect.
+//! A node records each refusal that [`judge`](crate::judge) takes for a withdrawal, with its time.
+//! From then on it uses neither its own record nor an older one of another node, until upstream
+//! serves the name again. With `keep_removed`, only the refusal of a whole repository has that
+//! effect.
 //!
-//! The owners know for the cluster. A node that held the name has them look it up again, and they report the withdrawal to nodes
-//! that ask in an outage.
+//! The owners know for the cluster. A node that held the name has them look it up again, and they
+//! report the withdrawal to nodes that ask in an outage.
 
 use darner_mirror_upstream::{RefusalGroup, UpstreamRefusal};
 use darner_proto::digest::Digest;
@@ -21,9 +22,10 @@ use super::records::Records;
 impl Records {
     /// How far a refusal reaches. `was_served` says that this node had a record of the name.
     ///
-    /// A 403 may be about one name: some registries send it for a tag that does not exist, such as that of a missing signature.
-    /// For a name that was served it may also mean that the repository has turned private. The repository is then withdrawn
-    /// until the registry sends any of its content again.
+    /// A 403 may be about one name: some registries send it for a tag that does not exist, such as
+    /// that of a missing signature. For a name that was served it may also mean that the repository
+    /// has turned private. The repository is then withdrawn until the registry sends any of its
+    /// content again.
     pub(super) fn refusal_kind(
         &self,
         repository: &Repository,
@@ -46,7 +48,8 @@ impl Records {
         }
     }
 
-    /// Records that upstream refused `target` at `at_ms`. Returns whether that outdates a record of this node.
+    /// Records that upstream refused `target` at `at_ms`. Returns whether that outdates a record of
+    /// this node.
     pub(super) async fn record_refusal(
         &self,
         repository: &Repository,
@@ -62,7 +65,8 @@ impl Records {
             ResolveTarget::Manifest(Reference::Tag(tag)) => self.store.tag(repository, tag),
             _ => None,
         };
-        // The manifest may be deleted or blocked too. It is served again when upstream has confirmed it.
+        // The manifest may be deleted or blocked too. It is served again when upstream has
+        // confirmed it.
         if let Some(digest) = tagged.map(|record| record.digest) {
             self.confirmed
                 .invalidate(&(repository.clone(), digest))
@@ -85,7 +89,8 @@ impl Records {
         }
     }
 
-    /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.
+    /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being
+    /// served.
     pub(super) fn withdrawn_at(
         &self,
         repository: &Repository,
@@ -95,8 +100,8 @@ impl Records {
         at_ms.filter(|_| target.is_none() || !self.keeps_removed(repository))
     }
 
-    /// Records that upstream refused `target` at `at_ms`, unless this node has a later answer. Returns whether that
-    /// outdates a record of this node.
+    /// Records that upstream refused `target` at `at_ms`, unless this node has a later answer.
+    /// Returns whether that outdates a record of this node.
     pub(super) async fn withdraw(
         &self,
         repository: &Repository,
@@ -112,7 +117,8 @@ impl Records {
             is_latest(at_ms, confirmed) && store.withdraw(repository, Some(target), at_ms).await;
         let fresh_for_ms = self.fresh_for_ms(repository);
         if outdates && digest_of(target).is_some() && fresh_for_ms > 0 {
-            // Registries remove the parts of an image when its tag has moved, so cached tags are checked again.
+            // Registries remove the parts of an image when its tag has moved, so cached tags are
+            // checked again.
             let latest_ms = now_ms().saturating_sub(fresh_for_ms);
             self.age_tags(repository, latest_ms);
         }
@@ -179,7 +185,8 @@ impl Records {
                 age_ms: now_ms().saturating_sub(store.withdrawn_at(repository, target)?),
             })
         };
-        // The 404 for an unknown blob gets no probe. It may be a gateway's, or precede a push, so other nodes do not hear of it.
+        // The 404 for an unknown blob gets no probe. It may be a gateway's, or precede a push, so
+        // other nodes do not hear of it.
         let is_unknown_blob = matches!(target, ResolveTarget::Blob(digest) if self.linked(repository, digest).is_none());
         of(None).or_else(|| of(Some(target)).filter(|_| !is_unknown_blob))
     }

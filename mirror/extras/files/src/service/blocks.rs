@@ -13,8 +13,8 @@ impl FileService {
         self.0.blocked.check_digest(digest)
     }
 
-    /// Checks a request by URL, which may name content of an upstream. `response` has the host's headers once it has
-    /// answered, since only they tell what a tag or a branch means.
+    /// Checks a request by URL, which may name content of an upstream. `response` has the host's
+    /// headers once it has answered, since only they tell what a tag or a branch means.
     pub fn check_url(
         &self,
         method: &Method,
@@ -34,8 +34,9 @@ impl FileService {
         Ok(())
     }
 
-    /// For a URL whose redirects this node follows. Where only the first response names the content, that is requested if
-    /// there are any blocks. A failure is left to the request that follows.
+    /// For a URL whose redirects this node follows. Where only the first response names the
+    /// content, that is requested if there are any blocks. A failure is left to the request that
+    /// follows.
     pub async fn check_redirect(&self, url: &Url) -> Result<(), ContentBlocked> {
         if self.0.blocked.is_empty() || !self.0.upstreams.has_names_in_redirect(url) {
             return Ok(());

@@ -24,8 +24,9 @@ pub struct TooFewReplicas {
     last_error: String,
 }
 
-/// Returns once `options.replicas` other nodes hold the content: the first in its rendezvous order that accept it. These
-/// are the seeds or, without seeds, the mirrors that schedulers name as owners of repositories.
+/// Returns once `options.replicas` other nodes hold the content: the first in its rendezvous order
+/// that accept it. These are the seeds or, without seeds, the mirrors that schedulers name as
+/// owners of repositories.
 pub(super) async fn replicate(
     files: &FileServiceInner,
     digest: Digest,
@@ -65,7 +66,8 @@ pub(super) async fn replicate(
     })
 }
 
-/// Has the first `wanted` nodes hold a content, and the next one for each that fails. Returns how many hold it, and the last error.
+/// Has the first `wanted` nodes hold a content, and the next one for each that fails. Returns how
+/// many hold it, and the last error.
 async fn first_holders<'a, E, F: Future<Output = Result<(), E>>>(
     nodes: Vec<&'a Host>,
     wanted: usize,

@@ -55,8 +55,8 @@ impl FileService {
         })
     }
 
-    /// The version that the host has for a client with these headers, for the private store; `None` if it cannot be
-    /// cached. Only a strong entity tag promises all clients the same bytes.
+    /// The version that the host has for a client with these headers, for the private store; `None`
+    /// if it cannot be cached. Only a strong entity tag promises all clients the same bytes.
     pub(crate) async fn resolve_private_version(
         &self,
         url: &Url,

@@ -1,8 +1,8 @@
 //! The responses with one layer of a pull.
 //!
-//! containerd reads a layer in parallel with ranges that have no end, and closes each connection when it has its part. What
-//! was sent beyond that part is sent again in the next range, and counts once.
-//! That holds for `darner_served_bytes_total` too.
+//! containerd reads a layer in parallel with ranges that have no end, and closes each connection
+//! when it has its part. What was sent beyond that part is sent again in the next range, and counts
+//! once. That holds for `darner_served_bytes_total` too.
 
 use std::ops::Range;
 
@@ -87,7 +87,8 @@ impl TrackedLayer {
         }
     }
 
-    /// Returns the bytes that the response adds. With `counts_once`, the record does not grow beyond the layer's size.
+    /// Returns the bytes that the response adds. With `counts_once`, the record does not grow
+    /// beyond the layer's size.
     pub(super) fn add(
         &mut self,
         now: u64,
@@ -136,7 +137,8 @@ impl TrackedLayer {
         new
     }
 
-    /// Whether the client needs no further request. Of overlapping ranges it may have discarded any part.
+    /// Whether the client needs no further request. Of overlapping ranges it may have discarded any
+    /// part.
     pub(super) fn is_whole(&self) -> bool {
         !self.is_cut && !self.may_overlap && self.sent >= self.size
     }

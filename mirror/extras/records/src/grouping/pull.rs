@@ -1,7 +1,8 @@
 //! One pull: which requests belong to it, and its record.
 //!
-//! Each moment of a pull is shared equally by its open requests, and goes to what these waited for. Without an open request,
-//! the pull waits for the client. So the waits add up to the duration, and a layer that runs alone weighs most.
+//! Each moment of a pull is shared equally by its open requests, and goes to what these waited for.
+//! Without an open request, the pull waits for the client. So the waits add up to the duration, and
+//! a layer that runs alone weighs most.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ const SECOND: u64 = 1_000_000;
 const QUIET: u64 = 2 * SECOND;
 /// The same after a challenge: the client may be fetching a token.
 const QUIET_AFTER_CHALLENGE: u64 = 10 * SECOND;
-/// The same after containerd was sent to the registry, from which it comes back for a held tag. Its connection may take 30 seconds to fail.
+/// The same after containerd was sent to the registry, from which it comes back for a held tag. Its
+/// connection may take 30 seconds to fail.
 const QUIET_DURING_OWN_TRY: u64 = 35 * SECOND;
 /// How long an ended pull can be continued, and how long repeated checks of a name count as one.
 const LINGER: u64 = 60 * SECOND;
@@ -237,7 +239,8 @@ impl TrackedPull {
         if request.target == self.first_target && !request.resolution.is_empty() {
             self.resolution = request.resolution;
         }
-        // The mirror's last entry may challenge the client, and then repeats the first one's failure without its cause.
+        // The mirror's last entry may challenge the client, and then repeats the first one's
+        // failure without its cause.
         let is_repeat = matches!(
             &request.problem,
             Some((PullProblem::NoCredentials | PullProblem::Unavailable, detail)) if detail.is_empty()
@@ -255,7 +258,8 @@ impl TrackedPull {
                 .retain(|it| it.1 != PullProblem::NoCredentials || it.0 != self.first_target);
         }
         if let Some((problem, detail)) = request.problem.clone().filter(|_| !is_repeat) {
-            // Only a later request shows that the runtime has reached a registry which the mirror cannot.
+            // Only a later request shows that the runtime has reached a registry which the mirror
+            // cannot.
             let at = match problem {
                 PullProblem::NotMirrored => self.problems.partition_point(|it| it.1 == problem),
                 _ => self.problems.len(),
@@ -323,7 +327,8 @@ impl TrackedPull {
         })
     }
 
-    /// `None` if the pull has ended. Writes to `added` what each of its own `open` requests would add.
+    /// `None` if the pull has ended. Writes to `added` what each of its own `open` requests would
+    /// add.
     pub(super) fn take_served(
         &mut self,
         now: u64,
@@ -413,7 +418,8 @@ impl TrackedPull {
         }
     }
 
-    /// containerd then requests layers that were already sent. A direct pull reads them once, so the repeat is no saving.
+    /// containerd then requests layers that were already sent. A direct pull reads them once, so
+    /// the repeat is no saving.
     fn has_given_up_unpacking(&self) -> bool {
         let has_reason = |unpack: &FastUnpack| !unpack.reason.is_empty();
         self.fast_unpack.as_ref().is_some_and(has_reason)
@@ -438,7 +444,8 @@ impl TrackedPull {
         whole.filter(|layer| image.lists(&layer.digest)).count()
     }
 
-    /// The manifest of which most was pulled: clients also read those of other platforms, and attestations.
+    /// The manifest of which most was pulled: clients also read those of other platforms, and
+    /// attestations.
     fn image(&self) -> Option<&ManifestListing> {
         let images = self
             .manifests

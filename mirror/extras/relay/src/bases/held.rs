@@ -1,4 +1,5 @@
-//! The images of a repository that one node knows of, and the JSON in which it names them to another node.
+//! The images of a repository that one node knows of, and the JSON in which it names them to
+//! another node.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;

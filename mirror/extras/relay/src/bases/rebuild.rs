@@ -1,7 +1,7 @@
 //! Rebuilds one segment of a layer from a base that lies on this node or on others.
 //!
-//! The codec runs on a blocking thread, and asks for one piece after the other. These pieces need no trusted hashes: a wrong one fails
-//! the segment's check.
+//! The codec runs on a blocking thread, and asks for one piece after the other. These pieces need
+//! no trusted hashes: a wrong one fails the segment's check.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

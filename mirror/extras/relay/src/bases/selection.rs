@@ -1,8 +1,9 @@
 //! Chooses the old images against whose layers a new layer is patched. Pure.
 //!
-//! The relay finds what the layers have in common, so a needless one costs only its time. A repository may have several programs or
-//! platforms under different tags. So two orders take turns: the images that share most layers with the new one, and those that have
-//! a layer of about the new one's size. Sites with the same images choose the same base, and so share a patch.
+//! The relay finds what the layers have in common, so a needless one costs only its time. A
+//! repository may have several programs or platforms under different tags. So two orders take
+//! turns: the images that share most layers with the new one, and those that have a layer of about
+//! the new one's size. Sites with the same images choose the same base, and so share a patch.
 
 use std::cmp::Reverse;
 use std::collections::{HashSet, VecDeque};
@@ -14,7 +15,8 @@ use super::held::{SiteImage, SizedLayer};
 
 const MAX_CHOSEN_IMAGES: usize = 3;
 const MAX_EXAMINED_IMAGES: usize = 6;
-/// Unchanged layers and those of further images seldom help, and are added only up to this size of the base.
+/// Unchanged layers and those of further images seldom help, and are added only up to this size of
+/// the base.
 const SMALL_BASE: u64 = 512 << 20;
 
 #[derive(Debug)]
@@ -31,7 +33,8 @@ pub(super) struct BaseSelection {
 }
 
 impl BaseSelection {
-    /// `images` has the newest first. `stored` are this node's layers of the repository, whose manifests it may have evicted.
+    /// `images` has the newest first. `stored` are this node's layers of the repository, whose
+    /// manifests it may have evicted.
     pub(super) fn new(
         (digest, size): SizedLayer,
         images: &[SiteImage],
@@ -125,7 +128,8 @@ impl BaseSelection {
 mod tests {
     use super::*;
 
-    /// Layers are named by their MiB. The new one is the last of the first image, and the site lacks those in `missing`.
+    /// Layers are named by their MiB. The new one is the last of the first image, and the site
+    /// lacks those in `missing`.
     fn base_of(images: &[&[u64]], stored: &[u64], missing: &[u64]) -> Vec<u64> {
         let layer = |mib: &u64| (Digest::sha256(&mib.to_be_bytes()), mib << 20);
         let image = |layers: &&[u64]| SiteImage {

@@ -1,4 +1,5 @@
-//! A site's connections to its relay. A request's body depends on its TLS session, which a library's pool would hide.
+//! A site's connections to its relay. A request's body depends on its TLS session, which a
+//! library's pool would hide.
 
 use std::io;
 use std::time::Duration;

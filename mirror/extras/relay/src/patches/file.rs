@@ -90,8 +90,8 @@ impl PatchFile {
         decided.await.ok()?.segment_at(offset)
     }
 
-    /// The segments that rebuild this range, as long as each comes in time. The last chunk of a segment comes with the number of
-    /// the range's bytes that it rebuilds.
+    /// The segments that rebuild this range, as long as each comes in time. The last chunk of a
+    /// segment comes with the number of the range's bytes that it rebuilds.
     pub(crate) fn segments(
         self: Arc<Self>,
         range: Range<u64>,

@@ -1,7 +1,9 @@
-//! Which blobs a site may have. The relay reads with its own credentials, and trusts no site: a private blob needs the proof of its key.
+//! Which blobs a site may have. The relay reads with its own credentials, and trusts no site: a
+//! private blob needs the proof of its key.
 //!
-//! So does each layer of a base, since a patch shows what its layers have in common. No byte of a base is sent, so the registry is not
-//! asked about a stored one. It may have removed that release long ago.
+//! So does each layer of a base, since a patch shows what its layers have in common. No byte of a
+//! base is sent, so the registry is not asked about a stored one. It may have removed that release
+//! long ago.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -50,7 +52,8 @@ pub(super) enum AdmittedLayer {
     Upstream(Box<Descriptor>),
 }
 
-/// Layers of bases that the registry lacks, with whether it was asked anonymously. A site names them again for each layer of its pull.
+/// Layers of bases that the registry lacks, with whether it was asked anonymously. A site names
+/// them again for each layer of its pull.
 #[derive(Debug)]
 pub(super) struct MissingBases(LazyCache<(Repository, Digest, bool), ()>);
 
@@ -154,7 +157,8 @@ impl RelayService {
     async fn stored_layer(&self, call: &SiteCall<'_>, digest: &Digest) -> Option<StoredContent> {
         let (repository, public) = (&call.request.repository, &self.public);
         let copy = public.get(digest);
-        // Imports are in the public store too, but need not be public. Their own repository admits them.
+        // Imports are in the public store too, but need not be public. Their own repository admits
+        // them.
         if copy.is_some() && !public.is_imported(digest) {
             return copy;
         }

@@ -1,5 +1,5 @@
-//! The memory that a window holds in the pool. It is taken ahead of the pieces, so that the client's next piece never waits
-//! for later ones.
+//! The memory that a window holds in the pool. It is taken ahead of the pieces, so that the
+//! client's next piece never waits for later ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

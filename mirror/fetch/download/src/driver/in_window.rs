@@ -44,7 +44,8 @@ impl WindowDriver {
     }
 }
 
-/// Runs a download into a window, until neither its client nor a child needs it. Without a `membership` it is a guest.
+/// Runs a download into a window, until neither its client nor a child needs it. Without a
+/// `membership` it is a guest.
 pub(crate) async fn run_in_window(
     context: Arc<DownloadContext>,
     window: WindowDriver,

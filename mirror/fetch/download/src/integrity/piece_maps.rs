@@ -1,5 +1,6 @@
-//! The piece maps of stored content. A map that is missing or wrong, as with a damaged index or a file of the container
-//! runtime, is computed again, once for all clients and children that need it.
+//! The piece maps of stored content. A map that is missing or wrong, as with a damaged index or a
+//! file of the container runtime, is computed again, once for all clients and children that need
+//! it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -75,7 +76,8 @@ impl Downloads {
         }
     }
 
-    /// Whether this node is a seed, and a mirror has signed some of `runs`. Children may not trust those.
+    /// Whether this node is a seed, and a mirror has signed some of `runs`. Children may not trust
+    /// those.
     pub fn should_sign_again(&self, runs: &[PieceRun]) -> bool {
         let (parts, me) = (self.parts(), self.parts().swarm.me());
         if me.role != Role::Seed || parts.kind.is_private() {
@@ -96,8 +98,9 @@ impl Downloads {
         Some(hashes.into())
     }
 
-    /// Checks the digest of the whole content, then signs and stores its piece map. Returns the hashes; `None` if the
-    /// content is corrupt, which quarantines it. The work goes on if the caller leaves.
+    /// Checks the digest of the whole content, then signs and stores its piece map. Returns the
+    /// hashes; `None` if the content is corrupt, which quarantines it. The work goes on if the
+    /// caller leaves.
     pub fn rebuild_piece_map(
         &self,
         content: &StoredContent,

@@ -1,13 +1,16 @@
 //! Decides which pieces of a layer are checked for clients that verify digests themselves.
 //!
-//! Such a client does not report a mismatch: it only requests the layer again. So a piece is sent unchecked once, and
-//! checked the next time. After damage one pull fails at most, and a layer that a node pulls once is never hashed.
+//! Such a client does not report a mismatch: it only requests the layer again. So a piece is sent
+//! unchecked once, and checked the next time. After damage one pull fails at most, and a layer that
+//! a node pulls once is never hashed.
 //!
-//! Responses that overlap in time are not retries of each other. Their pieces become due together, when the last of them
-//! has ended or after [`MAX_OVERLAP`], so that a crowd of clients costs one check.
+//! Responses that overlap in time are not retries of each other. Their pieces become due together,
+//! when the last of them has ended or after [`MAX_OVERLAP`], so that a crowd of clients costs one
+//! check.
 //!
-//! A check stays valid for [`CHECK_LIFETIME`] unless the file is written. So a layer that clients pull one after the
-//! other is sent at the kernel's speed. Damage on the disk shows in that time only if the page cache drops the piece.
+//! A check stays valid for [`CHECK_LIFETIME`] unless the file is written. So a layer that clients
+//! pull one after the other is sent at the kernel's speed. Damage on the disk shows in that time
+//! only if the page cache drops the piece.
 //!
 //! This state is in memory, so one more pull can fail if the mirror restarts between two of them.
 
@@ -23,7 +26,8 @@ use tokio::time::Instant;
 const MAX_OVERLAP: Duration = Duration::from_secs(1);
 /// The kubelet backs off for this long after a failed pull.
 const CHECK_LIFETIME: Duration = Duration::from_secs(10);
-/// Beyond this number, the layer that was sent longest ago is forgotten. Each takes three bits for each piece.
+/// Beyond this number, the layer that was sent longest ago is forgotten. Each takes three bits for
+/// each piece.
 const MAX_LAYERS: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -94,7 +98,8 @@ impl UncheckedPieces {
         layer.responses += 1;
     }
 
-    /// Returns those of `pieces` that must be checked first, and records that the others are sent unchecked.
+    /// Returns those of `pieces` that must be checked first, and records that the others are sent
+    /// unchecked.
     pub(super) fn sending(
         &mut self,
         digest: &Digest,

@@ -23,7 +23,8 @@ use tokio::time::Instant;
 use super::ReadError;
 use crate::context::DownloadContext;
 
-/// Whether the download can send more than one request to `origin`. Passwords do not expire as tokens do.
+/// Whether the download can send more than one request to `origin`. Passwords do not expire as
+/// tokens do.
 pub(crate) async fn later_requests(
     context: &DownloadContext,
     origin: Option<&ContentOrigin>,
@@ -119,8 +120,8 @@ pub(super) async fn open_origin(
     opened.await.map_err(ReadError::Upstream)
 }
 
-/// Requests the bytes `range` of a blob of `size` bytes. With `credentials` it is private, and read with a client's
-/// credential that upstream recently accepted.
+/// Requests the bytes `range` of a blob of `size` bytes. With `credentials` it is private, and read
+/// with a client's credential that upstream recently accepted.
 pub fn open_blob<'a>(
     upstreams: &'a Upstreams,
     credentials: Option<&'a CredentialCache>,
@@ -220,8 +221,8 @@ impl BlobRangeRequest {
         .await
     }
 
-    /// Tries the credentials that clients have sent, and then new ones from their logins. Clients of one repository may each be
-    /// shown other content.
+    /// Tries the credentials that clients have sent, and then new ones from their logins. Clients
+    /// of one repository may each be shown other content.
     async fn as_any_client(
         &self,
         credentials: &CredentialCache,

@@ -1,7 +1,8 @@
 //! A piece that is arriving from upstream.
 //!
-//! It usually waits in one buffer. The long pieces of a huge blob would not fit into memory on many connections at once. So each
-//! of them goes to the download's file in parts, and is read from the page cache when it is complete.
+//! It usually waits in one buffer. The long pieces of a huge blob would not fit into memory on many
+//! connections at once. So each of them goes to the download's file in parts, and is read from the
+//! page cache when it is complete.
 
 use bytes::Bytes;
 
@@ -73,7 +74,8 @@ impl ArrivingPiece {
         Ok(taken.len())
     }
 
-    /// Whether clients need the piece for their first byte, and it has doubled since it was last exposed.
+    /// Whether clients need the piece for their first byte, and it has doubled since it was last
+    /// exposed.
     pub(super) fn is_due(&self, context: &DownloadContext) -> bool {
         self.received() >= 2 * self.exposed && context.shared.view().awaited.contains(&self.index)
     }

@@ -1,5 +1,5 @@
-//! The keys under which this node offers private blobs, by the ids of their tasks. They are in memory only: the key of a
-//! stored blob is derived again from its bytes.
+//! The keys under which this node offers private blobs, by the ids of their tasks. They are in
+//! memory only: the key of a stored blob is derived again from its bytes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -107,7 +107,8 @@ impl PrivateOffers {
         offers.filter(|offer| offer.is_of_peer()).cloned().collect()
     }
 
-    /// Adds or replaces an offer. Now and then it drops those of blobs that are neither stored nor `is_running`.
+    /// Adds or replaces an offer. Now and then it drops those of blobs that are neither stored nor
+    /// `is_running`.
     pub(super) fn add(&self, offer: PrivateOffer, is_running: impl Fn(&Digest) -> bool) {
         let (task, digest, now) = (offer.key.task(), offer.digest, Instant::now());
         let table = &mut *self.0.lock();
@@ -133,8 +134,8 @@ impl PrivateOffers {
             })
     }
 
-    /// Records that no blob is stored any more unless `is_stored`, and returns the tasks that this withdraws. Their offers
-    /// stay, since a new download may have begun.
+    /// Records that no blob is stored any more unless `is_stored`, and returns the tasks that this
+    /// withdraws. Their offers stay, since a new download may have begun.
     pub(super) fn retain_stored(&self, is_stored: impl Fn(&Digest) -> bool) -> Vec<TaskId> {
         let mut table = self.0.lock();
         let blobs = table.by_digest.iter_mut();

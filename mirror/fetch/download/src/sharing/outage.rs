@@ -1,8 +1,8 @@
 //! Keys that go from node to node, while the registry is down and sends no sample.
 //!
-//! A key is worth as much as the blob, so a holder sends it only where it would give out the bytes. The receiver cannot check it
-//! before it has the blob. Until then the key opens nothing that the receiver has from elsewhere, and the blob is linked to no
-//! repository.
+//! A key is worth as much as the blob, so a holder sends it only where it would give out the bytes.
+//! The receiver cannot check it before it has the blob. Until then the key opens nothing that the
+//! receiver has from elsewhere, and the blob is linked to no repository.
 
 use darner_mirror_peer_client::SwarmKey;
 use darner_mirror_store::{LinkRecord, StoredContent};
@@ -41,7 +41,8 @@ impl PrivateSharing {
         DownloadScope::Private(key.clone())
     }
 
-    /// Whether a download in this scope must not join the running one, since the key of one of them is unchecked.
+    /// Whether a download in this scope must not join the running one, since the key of one of them
+    /// is unchecked.
     pub fn is_contested(&self, digest: &Digest, scope: &DownloadScope) -> bool {
         let is_unchecked = |task: &TaskId| self.offers.get(task).is_some_and(|it| it.is_of_peer());
         let task = scope.task(digest);
@@ -58,7 +59,8 @@ impl PrivateSharing {
         offer.is_some_and(|offer| offer.digest == digest && !offer.is_of_peer())
     }
 
-    /// Links a stored blob to the repositories whose keys were right, and drops the other received keys.
+    /// Links a stored blob to the repositories whose keys were right, and drops the other received
+    /// keys.
     pub(super) async fn verify_received_keys(&self, digest: Digest) {
         for offer in self.offers.of_peers(&digest) {
             let stored = self.downloads.parts().store.get_without_use(&digest);
@@ -83,7 +85,8 @@ impl PrivateSharing {
     }
 }
 
-/// The usual key. A blob without a usable sample has none, so all of its bytes stand in for the sample.
+/// The usual key. A blob without a usable sample has none, so all of its bytes stand in for the
+/// sample.
 async fn outage_key(registry: &RegistryName, blob: &StoredContent) -> Option<SwarmKey> {
     let (digest, size) = (blob.digest(), blob.size());
     if size < MIN_SHARED_SIZE {

@@ -1,7 +1,8 @@
 //! Divides a download's time by what it waits for. Pure; times are in microseconds.
 //!
-//! A node whose parents have nothing new waits for whatever the node that reads upstream waits for. That node's report
-//! travels in availability frames. It may arrive only with the first piece, so time is booked when a wait ends.
+//! A node whose parents have nothing new waits for whatever the node that reads upstream waits for.
+//! That node's report travels in availability frames. It may arrive only with the first piece, so
+//! time is booked when a wait ends.
 
 use darner_mirror_piece_planner::download::DownloadActivity;
 use darner_proto::amounts::{WaitCause, WaitTimes};
@@ -140,7 +141,8 @@ impl DownloadClock {
     /// Takes a parent's report of what a reader waited for `age` ago.
     pub(super) fn reader_waited(&mut self, now: u64, cause: WaitCause, age: u64) {
         let at = now.saturating_sub(age);
-        // A report from before the present wait does not explain it: the parent may have hung since.
+        // A report from before the present wait does not explain it: the parent may have hung
+        // since.
         if at < self.booked_until {
             self.book(now);
         }
@@ -158,7 +160,8 @@ impl DownloadClock {
         self.fresh_report(now)
     }
 
-    /// What this node's own transfers wait for. A reader's waits alternate quickly, so the longest of late counts.
+    /// What this node's own transfers wait for. A reader's waits alternate quickly, so the longest
+    /// of late counts.
     pub(super) fn own_wait(&mut self, now: u64) -> Option<WaitCause> {
         if self.activity.is_reader() {
             return self.report(now).map(|(cause, _)| cause);

@@ -22,7 +22,8 @@ fn report(cause: WaitCause, last_byte: Option<u64>) -> ReaderReport {
     }
 }
 
-/// The steps other than waiting in the first `seconds`, up to the first read. `evidence` is called before each.
+/// The steps other than waiting in the first `seconds`, up to the first read. `evidence` is called
+/// before each.
 fn steps(
     node: WaitingNode,
     seconds: u64,

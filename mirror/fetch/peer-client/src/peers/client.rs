@@ -1,8 +1,9 @@
 //! Sends all requests to other nodes except those for pieces.
 //!
-//! Availability streams and lists of awaited pieces share one HTTP/2 connection to each node. With HTTP/1.1 each needs a
-//! connection of its own, and cancelling a stream closes it: an image of 60 small layers would cost each node 200 TLS handshakes.
-//! HTTP/1.1 remains for other requests and for clusters in plain text.
+//! Availability streams and lists of awaited pieces share one HTTP/2 connection to each node. With
+//! HTTP/1.1 each needs a connection of its own, and cancelling a stream closes it: an image of 60
+//! small layers would cost each node 200 TLS handshakes. HTTP/1.1 remains for other requests and
+//! for clusters in plain text.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -21,9 +22,11 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use super::{IDLE_PER_PEER, POOL_IDLE_TIMEOUT, is_multiplexed};
 
-/// A connection with open requests is pinged after this much silence, so that a dead one leaves the pool.
+/// A connection with open requests is pinged after this much silence, so that a dead one leaves the
+/// pool.
 const PING_AFTER: Duration = Duration::from_secs(2);
-/// Cancelled streams whose late frames are ignored. For any others, the connection would count errors.
+/// Cancelled streams whose late frames are ignored. For any others, the connection would count
+/// errors.
 const MAX_CANCELLED_STREAMS: usize = 1024;
 /// How many addresses without HTTP/2 are remembered, and for how long: their nodes may be upgraded.
 const HTTP1_ONLY: (u64, Duration) = (10_000, Duration::from_secs(60));
@@ -78,7 +81,8 @@ impl PeerHttpClient {
             match error.source().and_then(|cause| cause.downcast_ref()) {
                 Some(ConnectError::NoHttp2) => self.http1_only.insert(address.clone(), ()).await,
                 Some(_) => return Err(error),
-                // It has waited for the connection of another request, which failed or was cancelled.
+                // It has waited for the connection of another request, which failed or was
+                // cancelled.
                 None => {}
             }
         }

@@ -1,6 +1,6 @@
-//! A pool of connections for piece requests. Bytes go from the socket, or from TLS, straight into their piece: an HTTP
-//! library would add a buffer and a task for each connection. [`super::Peers`] builds the requests and interprets the
-//! responses.
+//! A pool of connections for piece requests. Bytes go from the socket, or from TLS, straight into
+//! their piece: an HTTP library would add a buffer and a task for each connection. [`super::Peers`]
+//! builds the requests and interprets the responses.
 //!
 //! Pieces travel over HTTP/1.1, because HTTP/2 would cost several times as much per byte.
 
@@ -58,7 +58,8 @@ impl PieceConnectionPool {
         }))
     }
 
-    /// Sends a request to `host`, and returns once the response head has arrived. With a `key`, the request proves it.
+    /// Sends a request to `host`, and returns once the response head has arrived. With a `key`, the
+    /// request proves it.
     pub(super) async fn ask(
         &self,
         host: &Host,
@@ -72,7 +73,8 @@ impl PieceConnectionPool {
             }
             head::request(&host.address, path, &headers)
         };
-        // The peer may close a connection just as it is reused. Piece requests are idempotent, so retrying is safe.
+        // The peer may close a connection just as it is reused. Piece requests are idempotent, so
+        // retrying is safe.
         while let Some(mut stream) = self.idle_to(&host.address) {
             check_peer(&stream, host)?;
             let request = request_on(&stream);

@@ -1,5 +1,5 @@
-//! Writes request heads and parses response heads (RFC 9112) for connections that carry only piece requests. The caller
-//! interprets the headers.
+//! Writes request heads and parses response heads (RFC 9112) for connections that carry only piece
+//! requests. The caller interprets the headers.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use darner_proto::invalid::Invalid;

@@ -50,8 +50,8 @@ impl Peers {
         }
     }
 
-    /// Asks `host` to hold content, for `ttl` if given. Returns how many bytes it has; the caller repeats the request
-    /// until it has all.
+    /// Asks `host` to hold content, for `ttl` if given. Returns how many bytes it has; the caller
+    /// repeats the request until it has all.
     pub async fn hold(
         &self,
         host: &Host,

@@ -25,7 +25,8 @@ use tokio::time::timeout;
 
 use super::{PeerError, PeerRequest, Peers, accepted, is_expected_peer, read_bounded};
 
-/// A copy fails if no byte of it moves for this long. The receiver syncs its disk before it answers.
+/// A copy fails if no byte of it moves for this long. The receiver syncs its disk before it
+/// answers.
 const COPY_STALL: Duration = Duration::from_secs(30);
 
 impl Peers {

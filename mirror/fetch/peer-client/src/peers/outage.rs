@@ -1,4 +1,5 @@
-//! Asks other nodes about a failing registry, and for its private content. The caller limits the time.
+//! Asks other nodes about a failing registry, and for its private content. The caller limits the
+//! time.
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
@@ -40,7 +41,8 @@ impl Peers {
         self.outage_answer(host, request).await
     }
 
-    /// Whether `host` holds the blob, and has the proof that it is public. The host learns no private name.
+    /// Whether `host` holds the blob, and has the proof that it is public. The host learns no
+    /// private name.
     pub async fn ask_if_public(
         &self,
         host: &Host,

@@ -1,5 +1,5 @@
-//! The child's side of the proofs for a private blob: it proves the key in each request, and takes no response without
-//! the parent's proof.
+//! The child's side of the proofs for a private blob: it proves the key in each request, and takes
+//! no response without the parent's proof.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,8 +86,8 @@ impl Peers {
         self
     }
 
-    /// The HTTP client chooses the connection only after the request is built. So the proof is for the session of the
-    /// last response, and the request is repeated if it went over another.
+    /// The HTTP client chooses the connection only after the request is built. So the proof is for
+    /// the session of the last response, and the request is repeated if it went over another.
     pub(super) async fn exchange_with_proof(
         &self,
         private: &PrivateBlob,

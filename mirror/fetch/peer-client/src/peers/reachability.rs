@@ -1,12 +1,13 @@
 //! Which nodes this node cannot reach.
 //!
-//! A request can be slow because the registry behind the node is, so a node is judged by a *ping*: a request on a new
-//! connection that nodes of every version answer from memory, with 404. Requests to a node that does not answer its ping fail
-//! at once, until a later ping gets through. Requests to a node that refuses connections are still sent, since they cost
-//! no time. While this node receives pieces, its link may be full and lose pings, so silence must last longer to count.
+//! A request can be slow because the registry behind the node is, so a node is judged by a *ping*:
+//! a request on a new connection that nodes of every version answer from memory, with 404. Requests
+//! to a node that does not answer its ping fail at once, until a later ping gets through. Requests
+//! to a node that refuses connections are still sent, since they cost no time. While this node
+//! receives pieces, its link may be full and lose pings, so silence must last longer to count.
 //!
-//! A node is pinged when it has not responded for half a second, and has 1.5 s to answer. A request in an outage has no other
-//! source to fall back to, so it gives the ping two seconds.
+//! A node is pinged when it has not responded for half a second, and has 1.5 s to answer. A request
+//! in an outage has no other source to fall back to, so it gives the ping two seconds.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -34,7 +35,8 @@ const PAUSE: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(4)
 const FORGET_AFTER: Duration = Duration::from_secs(120);
 /// How often all of a group are pinged because one of them cannot be reached.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// How long the link counts as full after a response with pieces, and how long a node must be silent meanwhile.
+/// How long the link counts as full after a response with pieces, and how long a node must be
+/// silent meanwhile.
 const FULL_LINK_FOR: Duration = Duration::from_secs(2);
 const SILENCE_ON_FULL_LINK: Duration = Duration::from_secs(15);
 /// Nodes that are pinged at a time. Requests to further ones have only their own timeouts.
@@ -79,7 +81,8 @@ pub struct Unreachable {
 }
 
 impl Unreachable {
-    /// Whether it has lasted too long for a process that restarts. Silence has taken that long to notice.
+    /// Whether it has lasted too long for a process that restarts. Silence has taken that long to
+    /// notice.
     pub fn is_confirmed(&self) -> bool {
         self.failure == PingFailure::Silent || self.since.elapsed() >= timeouts::PING
     }
@@ -140,7 +143,8 @@ impl Reachability {
         self.unreachable(host).is_some_and(|it| it.is_confirmed())
     }
 
-    /// The same for all `hosts`; `false` if there are none. If it holds for some, the others are pinged.
+    /// The same for all `hosts`; `false` if there are none. If it holds for some, the others are
+    /// pinged.
     pub fn is_cut_off_from_all<'a>(&self, hosts: impl Iterator<Item = &'a Host> + Clone) -> bool {
         let cut_off = hosts.clone().filter(|host| self.is_cut_off_from(host));
         match cut_off.count() {
@@ -214,7 +218,8 @@ impl Reachability {
         }
     }
 
-    /// Waits for the response to a request for as long as `host` answers pings, and for `grace` after one has failed.
+    /// Waits for the response to a request for as long as `host` answers pings, and for `grace`
+    /// after one has failed.
     pub(super) async fn guard<T>(
         &self,
         host: &Host,

@@ -26,7 +26,8 @@ impl Peers {
             .remove(SENDERS))
     }
 
-    /// Has `host` read a range of a blob from the registry, or all of it. Returns the JSON of the result. The caller limits the time.
+    /// Has `host` read a range of a blob from the registry, or all of it. Returns the JSON of the
+    /// result. The caller limits the time.
     pub async fn excerpt(
         &self,
         host: &Host,

@@ -1,6 +1,7 @@
 //! When this node has itself pinged, and what follows from the results. Pure.
 //!
-//! A fault is reported when two rounds in a row have found it, so that a node that restarts or is replaced raises no alarm.
+//! A fault is reported when two rounds in a row have found it, so that a node that restarts or is
+//! replaced raises no alarm.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ const FAULT_SPEEDUP: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct PingRounds {
-    /// Selects the scheduler and the nodes that ping. It changes when a round has no result, as they may be of an earlier
-    /// version.
+    /// Selects the scheduler and the nodes that ping. It changes when a round has no result, as
+    /// they may be of an earlier version.
     number: u32,
     began_at: Option<Duration>,
     /// The round that is waiting for results.
@@ -59,7 +60,8 @@ impl PingRounds {
             }
     }
 
-    /// Ends the open round, or begins one and returns its number. Called at [`PingRounds::wake_at`].
+    /// Ends the open round, or begins one and returns its number. Called at
+    /// [`PingRounds::wake_at`].
     pub(super) fn tick(&mut self, now: Duration) -> Option<u32> {
         let Some(ended) = self.open.take() else {
             (self.began_at, self.open) = (Some(now), Some(RoundResults::default()));
@@ -87,7 +89,8 @@ impl PingRounds {
         }
     }
 
-    /// The text is the same on all nodes with the same fault, so that the manager lists them together.
+    /// The text is the same on all nodes with the same fault, so that the manager lists them
+    /// together.
     pub(super) fn problem(&self, address: &str) -> Option<String> {
         if !self.last.same_address.is_empty() && !self.before_last.same_address.is_empty() {
             let ids: Vec<_> = self.last.same_address.iter().map(HostId::as_str).collect();
@@ -114,7 +117,8 @@ mod tests {
 
     const SILENT: Option<PingFailure> = Some(PingFailure::Silent);
 
-    /// Runs a round with these results, and returns its number, its start in seconds and the problem after it.
+    /// Runs a round with these results, and returns its number, its start in seconds and the
+    /// problem after it.
     fn round(
         rounds: &mut PingRounds,
         same_address: &[&str],

@@ -1,7 +1,8 @@
 //! Decides which schedulers are asked for the holders of a key. Pure.
 //!
-//! The first two schedulers in the key's order know its holders. The second is asked too if the first knows none (it
-//! may have just started), disconnects, or is slow (it may have failed silently).
+//! The first two schedulers in the key's order know its holders. The second is asked too if the
+//! first knows none (it may have just started), disconnects, or is slow (it may have failed
+//! silently).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +13,8 @@ use darner_proto::scheduler::{NodeMessage, WantedNodes};
 
 use super::{KEEPERS, SessionOutput};
 
-/// Ticks (tenths of a second) before the next scheduler is asked too. One that must first ask the nodes takes up to
-/// eight.
+/// Ticks (tenths of a second) before the next scheduler is asked too. One that must first ask the
+/// nodes takes up to eight.
 const HEDGE_TICKS: u32 = 3;
 /// The limit on schedulers asked for one search, which matters while they connect and disconnect.
 const MAX_ASKED: usize = 4;

@@ -5,8 +5,8 @@
 //!                         ^                                          ^________________|
 //!                         +--(what it takes over from one that is gone joins the queue)
 //! ```
-//! A key belongs to the first two schedulers in rendezvous order among those connected: the one that
-//! keeps its task, and the one that would keep it next.
+//! A key belongs to the first two schedulers in rendezvous order among those connected: the one
+//! that keeps its task, and the one that would keep it next.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,8 +22,9 @@ pub(super) const KEEPERS: usize = 2;
 /// Keys in one part: 35 KB. A part goes out every tick, a tenth of a second, so 50,000 keys, the
 /// most a scheduler keeps, take five seconds, half of what it waits for a listing.
 const PART: usize = 1024;
-/// The number of changes between two ticks that are announced immediately; later ones are batched. Eviction or a scan
-/// of the store causes thousands of changes at once, and a scheduler ends a session that sends too many.
+/// The number of changes between two ticks that are announced immediately; later ones are batched.
+/// Eviction or a scan of the store causes thousands of changes at once, and a scheduler ends a
+/// session that sends too many.
 const MAX_IMMEDIATE: u32 = 8;
 
 /// The held keys and the pending announcements.
@@ -56,7 +57,8 @@ impl KeyAnnouncer {
         }
     }
 
-    /// Handles a new session with `scheduler`, which is not in `connected` yet. `keys` is everything the node holds.
+    /// Handles a new session with `scheduler`, which is not in `connected` yet. `keys` is
+    /// everything the node holds.
     pub(super) fn up(
         &mut self,
         connected: &BTreeSet<HostId>,
@@ -98,7 +100,8 @@ impl KeyAnnouncer {
         }
     }
 
-    /// Handles the loss of `scheduler`: its keys go to the next in order among those still `connected`.
+    /// Handles the loss of `scheduler`: its keys go to the next in order among those still
+    /// `connected`.
     pub(super) fn down(&mut self, connected: &BTreeSet<HostId>, scheduler: &HostId) {
         self.listings.remove(scheduler);
         let mut with = connected.clone();

@@ -1,4 +1,5 @@
-//! Tracks the leases for upstream reads that schedulers grant and revoke. Pure. The task decides whether to use one.
+//! Tracks the leases for upstream reads that schedulers grant and revoke. Pure. The task decides
+//! whether to use one.
 
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::scheduler::{Lease, LeaseClaim, NodeMessage, ReturnReason};

@@ -1,7 +1,7 @@
 //! The largest content that each scheduler accepts. Pure.
 //!
-//! A scheduler cannot read messages about larger content, and ends the session after some of them. So for such a task
-//! that scheduler does not count.
+//! A scheduler cannot read messages about larger content, and ends the session after some of them.
+//! So for such a task that scheduler does not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 

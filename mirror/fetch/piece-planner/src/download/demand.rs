@@ -1,4 +1,5 @@
-//! The pieces that clients wait for, here or at a child. They decide the order of a download's work:
+//! The pieces that clients wait for, here or at a child. They decide the order of a download's
+//! work:
 //!
 //! | pieces | are | and |
 //! |---|---|---|
@@ -6,12 +7,14 @@
 //! | *awaited* | in any response that has begun; urgent ones too | are fetched at full speed |
 //! | *the rest* | all others | are background work: they wait for the awaited ones, and for the node's [`Leeway`] |
 //!
-//! A client that has read a long stretch range by range will go on. Its ranges are not urgent, since they would defeat
-//! the rules of the swarm, and as many pieces as it has read are awaited beyond them.
+//! A client that has read a long stretch range by range will go on. Its ranges are not urgent,
+//! since they would defeat the rules of the swarm, and as many pieces as it has read are awaited
+//! beyond them.
 //!
-//! A short range has up to 16 MiB. A child tells its parents which pieces its clients wait for, and they pass that on
-//! to the lease holder. A parent sends an urgent piece first, even as a second copy. At the registry an urgent piece
-//! has a request of its own, and an awaited one gets the next free connection.
+//! A short range has up to 16 MiB. A child tells its parents which pieces its clients wait for, and
+//! they pass that on to the lease holder. A parent sends an urgent piece first, even as a second
+//! copy. At the registry an urgent piece has a request of its own, and an awaited one gets the next
+//! free connection.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,8 +28,8 @@ use super::{AwaitedPieces, Leeway};
 
 /// A child repeats what its clients wait for within half of this time.
 const CHILD_DEMAND_LIFETIME: Duration = Duration::from_secs(2);
-/// The longest range that is urgent, and the stretch after which a client counts as reading in order. Snapshotters read up to
-/// 4 MiB at a time.
+/// The longest range that is urgent, and the stretch after which a client counts as reading in
+/// order. Snapshotters read up to 4 MiB at a time.
 const SHORT_RANGE: u64 = 16 << 20;
 /// Clients that have interrupted background work are likely to do so again within this time.
 const CAUTIOUS_FOR: Duration = Duration::from_secs(10);

@@ -67,7 +67,8 @@ pub enum DownloadEvent {
     WindowLength(u32),
     /// Whether the node can read the window's earlier pieces from the runtime's file.
     WindowBacked(bool),
-    /// The store offers the runtime's file to new children, and the runtime is going to keep that file.
+    /// The store offers the runtime's file to new children, and the runtime is going to keep that
+    /// file.
     WindowSuperseded,
     /// A parent's availability stream has ended.
     LinkClosed {
@@ -112,7 +113,8 @@ pub enum DownloadEvent {
         ranged: bool,
         server: BlobServer,
     },
-    /// The registry has no free connection slot. An additional read did not start, or a paused one has given up its slot.
+    /// The registry has no free connection slot. An additional read did not start, or a paused one
+    /// has given up its slot.
     NoRoom {
         read: u64,
     },
@@ -145,7 +147,8 @@ pub enum DownloadEvent {
     },
     /// The node's leeway for this download has changed.
     Leeway(Leeway),
-    /// A client that needs all of the content has moved its read position, or any client has finished.
+    /// A client that needs all of the content has moved its read position, or any client has
+    /// finished.
     Cursor {
         /// The client.
         reader: u64,
@@ -201,16 +204,18 @@ pub enum DownloadAction {
         pieces: Range<u32>,
         /// The sources to read from, best first.
         origins: Vec<ContentOrigin>,
-        /// Other reads of this content are running, so this one waits neither for a connection slot nor for the end of an
-        /// outage.
+        /// Other reads of this content are running, so this one waits neither for a connection slot
+        /// nor for the end of an outage.
         is_additional: bool,
         /// Whether the download can use several connections.
         is_parallel: bool,
-        /// The range is only for object storage. The registry's own host is asked for the whole blob.
+        /// The range is only for object storage. The registry's own host is asked for the whole
+        /// blob.
         is_plain: bool,
     },
     SteerPlainRead(PlainReadOrders),
-    /// Request one byte from upstream, to find out whether it answers this node. It is cancelled like a read.
+    /// Request one byte from upstream, to find out whether it answers this node. It is cancelled
+    /// like a read.
     Probe {
         read: u64,
         origins: Vec<ContentOrigin>,

@@ -1,9 +1,10 @@
 //! A download's parents, and which pieces it requests from which.
 //!
-//! The parent chooses among the requested pieces, because it knows what it has sent to other children. So a request
-//! names several pieces, which no other request names. If a request is late, an idle parent is asked for its pieces.
-//! Urgent pieces have requests of their own: see [`awaited`]. Parents in other zones are asked for few pieces: see [`zones`].
-//! Of many holders, most are not asked at all: see [`standby`].
+//! The parent chooses among the requested pieces, because it knows what it has sent to other
+//! children. So a request names several pieces, which no other request names. If a request is late,
+//! an idle parent is asked for its pieces. Urgent pieces have requests of their own: see
+//! [`awaited`]. Parents in other zones are asked for few pieces: see [`zones`]. Of many holders,
+//! most are not asked at all: see [`standby`].
 //!
 //! ```text
 //! Queued (names several pieces) --(the parent chooses)--> Receiving (exactly these) --> ended
@@ -14,13 +15,14 @@
 //! A piece is requested only once its hash is known from a trusted signer, or after
 //! [`PeerExchange::accept_untrusted_hashes`].
 //!
-//! A child keeps all its parents busy. It sends each up to two requests, one to be served and one to wait. One or two
-//! parents on fast links get up to six together. The node's downloads share 32 requests, but each may have two.
-//! The parent with the shortest waits is asked first, so a slow one
-//! gets less work. A request names up to sixteen pieces: first those that a client needs next, then any.
+//! A child keeps all its parents busy. It sends each up to two requests, one to be served and one
+//! to wait. One or two parents on fast links get up to six together. The node's downloads share 32
+//! requests, but each may have two. The parent with the shortest waits is asked first, so a slow
+//! one gets less work. A request names up to sixteen pieces: first those that a client needs next,
+//! then any.
 //!
-//! A request is *late* after four times the usual time of a piece. A transfer that has begun goes on. One piece in
-//! twenty may be fetched twice, or two pieces of a small blob.
+//! A request is *late* after four times the usual time of a piece. A transfer that has begun goes
+//! on. One piece in twenty may be fetched twice, or two pieces of a small blob.
 
 mod awaited;
 mod expected;
@@ -55,13 +57,15 @@ pub use zones::crosses_zones;
 const REQUEST_WIDTH: u32 = 16;
 /// Requests to one parent at once: one being sent and one waiting keep its uplink busy.
 const PER_PARENT: u32 = 2;
-/// Requests that a download shares among few and fast parents. One request keeps about one core busy at each end. A parent
-/// serves four of one child, and queues two.
+/// Requests that a download shares among few and fast parents. One request keeps about one core
+/// busy at each end. A parent serves four of one child, and queues two.
 const FAST_REQUESTS: u32 = 6;
-/// A parent gets one of those for each multiple of this rate, in bytes per second, at which it has served a request.
+/// A parent gets one of those for each multiple of this rate, in bytes per second, at which it has
+/// served a request.
 const FAST_RATE: u64 = 50_000_000;
-/// Concurrent requests of a node, shared evenly among its downloads: about as many as a node has upload slots and queue
-/// entries. With more, parents are always busy and chance decides which child is served.
+/// Concurrent requests of a node, shared evenly among its downloads: about as many as a node has
+/// upload slots and queue entries. With more, parents are always busy and chance decides which
+/// child is served.
 const MAX_REQUESTS: u32 = 32;
 /// At most one in this many pieces is hedged, but two of any content.
 const HEDGE_DIVISOR: u32 = 20;
@@ -154,7 +158,8 @@ impl PeerExchange {
         connected.any(|link| link.told.is_answered)
     }
 
-    /// This node's turn among itself and the mirrors that it follows. Seeds have no clients that wait.
+    /// This node's turn among itself and the mirrors that it follows. Seeds have no clients that
+    /// wait.
     pub(super) fn turn(&self, core: &DownloadCore) -> Turn {
         let rank = |host| rendezvous::rank(&core.id, host);
         let (mut turn, own) = (Turn::ALONE, rank(&core.me));
@@ -183,7 +188,8 @@ impl PeerExchange {
         connected.all(|link| !link.has.is_empty())
     }
 
-    /// Whether all parents that hold the content have announced it, and no missing piece has a trusted hash.
+    /// Whether all parents that hold the content have announced it, and no missing piece has a
+    /// trusted hash.
     pub(super) fn holders_lack_trusted_hashes(&self) -> bool {
         let mut holders = self
             .links
@@ -193,8 +199,8 @@ impl PeerExchange {
             && holders.all(|link| !link.untrusted.is_empty() || link.lacks_hashes())
     }
 
-    /// The scheduler's list replaces the one before, but a parent with requests in flight stays. Returns whether any
-    /// parent is new.
+    /// The scheduler's list replaces the one before, but a parent with requests in flight stays.
+    /// Returns whether any parent is new.
     pub(super) fn set_parents(&mut self, core: &mut DownloadCore, parents: Vec<Parent>) -> bool {
         let parents = self.without_standby(core, parents);
         self.links.retain(|id, link| {
@@ -235,8 +241,8 @@ impl PeerExchange {
         true
     }
 
-    /// If the trusted signers have changed, resubscribes to the parents that sent untrusted hashes. Returns whether
-    /// they have.
+    /// If the trusted signers have changed, resubscribes to the parents that sent untrusted hashes.
+    /// Returns whether they have.
     pub(super) fn set_signers(
         &mut self,
         core: &mut DownloadCore,
@@ -467,22 +473,23 @@ impl PeerExchange {
                 .first_pieces(link, &useful, window.step(core.geometry))
                 .map(NextRequest::New);
         }
-        // With few useful pieces, one request must not name them all. A source gets a wide choice: no other parent has
-        // its new pieces, and only it knows which are still unsent.
+        // With few useful pieces, one request must not name them all. A source gets a wide choice:
+        // no other parent has its new pieces, and only it knows which are still unsent.
         let width = if link.is_source || link.is_holder && core.window.is_some() {
             REQUEST_WIDTH
         } else {
             (useful.len() / (self.links.len() as u32 * PER_PARENT)).clamp(1, REQUEST_WIDTH)
         } as usize;
-        // The offset counts useful pieces: they are often a narrow range, which most offsets into the content miss.
+        // The offset counts useful pieces: they are often a narrow range, which most offsets into
+        // the content miss.
         let offset = self.offset.checked_rem(u64::from(useful.len()))? as usize;
         let near = core
             .demand
             .cursors()
             .flat_map(|cursor| useful.range(cursor..cursor.saturating_add(REQUEST_WIDTH)));
         let mut near = near.peekable();
-        // The choice serves the exchange between children. A node without neighbours gains nothing by it, and its client
-        // would wait to the end for a piece that the parent has sent before.
+        // The choice serves the exchange between children. A node without neighbours gains nothing
+        // by it, and its client would wait to the end for a piece that the parent has sent before.
         let connected = self.links.values().filter(|link| link.is_connected());
         let is_in_order = near.peek().is_some() && connected.count() == 1;
         let any = [offset, 0]
@@ -501,8 +508,8 @@ impl PeerExchange {
         Some(NextRequest::New(pieces))
     }
 
-    /// The pieces of a `late` request that `link` may send instead. Far parents are mostly idle, so without the zone's rules
-    /// they would get every request that waits at a busy near parent.
+    /// The pieces of a `late` request that `link` may send instead. Far parents are mostly idle, so
+    /// without the zone's rules they would get every request that waits at a busy near parent.
     fn replaceable_pieces(
         &self,
         core: &DownloadCore,
@@ -568,8 +575,8 @@ impl PeerExchange {
             .filter(move |request| request.stage == stage && now >= request.progressed_at + timeout)
     }
 
-    /// Takes `pieces` out of the late requests. The wait counts as queue time, so that two silent parents do not trade
-    /// the pieces forever while a third has them.
+    /// Takes `pieces` out of the late requests. The wait counts as queue time, so that two silent
+    /// parents do not trade the pieces forever while a third has them.
     fn give_up_waiting(&mut self, core: &mut DownloadCore, pieces: &[u32]) {
         let late: Vec<_> = self
             .late_requests(core.now, ParentRequestStage::Queued)
@@ -750,7 +757,8 @@ fn request_limit(core: &DownloadCore) -> usize {
     }
 }
 
-/// The concurrent requests for one of a download's `parents`, whose last request has brought `bytes`.
+/// The concurrent requests for one of a download's `parents`, whose last request has brought
+/// `bytes`.
 fn parent_limit(bytes: u64, took: Duration, parents: u32) -> u32 {
     let rate = (bytes * 1_000_000)
         .checked_div(took.as_micros() as u64)

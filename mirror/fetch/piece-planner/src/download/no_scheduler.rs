@@ -1,6 +1,8 @@
-//! A download without a scheduler asks the seed that would own the task, then the next, and then reads upstream in its turn.
+//! A download without a scheduler asks the seed that would own the task, then the next, and then
+//! reads upstream in its turn.
 //!
-//! One that starts within three seconds after the last scheduler was lost first waits a second for a scheduler.
+//! One that starts within three seconds after the last scheduler was lost first waits a second for
+//! a scheduler.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Random schedules: parents that serve, are busy, fail, stall and go, until one honest one is left.
+//! Random schedules: parents that serve, are busy, fail, stall and go, until one honest one is
+//! left.
 
 use std::collections::BTreeMap;
 

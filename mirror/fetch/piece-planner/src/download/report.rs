@@ -70,7 +70,8 @@ impl ProgressReporter {
         now >= self.sent_at + timeouts::PROGRESS_REPORT
     }
 
-    /// The first piece is reported at once. So is support for ranges, which the scheduler needs for a trial.
+    /// The first piece is reported at once. So is support for ranges, which the scheduler needs for
+    /// a trial.
     pub(super) fn is_urgent(&self, ranged: Option<bool>) -> bool {
         (!self.has_reported_piece && !self.gained.is_empty())
             || (ranged.is_some() && !self.ranged_sent)

@@ -1,8 +1,10 @@
-//! Decides which pieces a reader announces only together with their [states](darner_proto::hash_states). Pure.
+//! Decides which pieces a reader announces only together with their
+//! [states](darner_proto::hash_states). Pure.
 //!
-//! A child that gets a piece before its states hashes it twice: with BLAKE3 to check it, and serially for the digest. The states of a
-//! run exist once all of its pieces, and all before them, have been read and hashed. So a piece waits for them if it has arrived in
-//! order, and the rest of its run is expected within [`MAX_WAIT`].
+//! A child that gets a piece before its states hashes it twice: with BLAKE3 to check it, and
+//! serially for the digest. The states of a run exist once all of its pieces, and all before them,
+//! have been read and hashed. So a piece waits for them if it has arrived in order, and the rest of
+//! its run is expected within [`MAX_WAIT`].
 //!
 //! The last run never waits, since every child would end that much later.
 
@@ -103,7 +105,8 @@ mod tests {
     /// 64 pieces in runs of eight.
     const SIZE: u64 = 16 << 20;
 
-    /// The pieces that wait from their arrival until their run is complete, if one arrives every `interval`.
+    /// The pieces that wait from their arrival until their run is complete, if one arrives every
+    /// `interval`.
     fn announced_with_states(interval: Duration) -> Vec<u32> {
         let geometry = Geometry::of(SIZE);
         let (mut wait, mut held) = (StateWait::new(geometry), PieceSet::empty(geometry.pieces()));

@@ -100,7 +100,8 @@ fn offer_with_hash(parent: &str, pieces: Range<u32>, hash: u8, trusted: bool) ->
     }
 }
 
-/// A frame of `parent` with a reader that waits for the registry, and last had a byte this many milliseconds ago.
+/// A frame of `parent` with a reader that waits for the registry, and last had a byte this many
+/// milliseconds ago.
 fn reader_waits(parent: &str, last_byte: Option<u64>) -> DownloadEvent {
     DownloadEvent::Offered {
         parent: parent.parse().expect("valid"),

@@ -1,8 +1,9 @@
-//! The right to read upstream, and the requests for the leased pieces. [`ranges`] decides their number and length,
-//! and [`plain`] whether a registry that sends its blobs itself gets ranges at all.
+//! The right to read upstream, and the requests for the leased pieces. [`ranges`] decides their
+//! number and length, and [`plain`] whether a registry that sends its blobs itself gets ranges at
+//! all.
 //!
-//! The positions of clients are read first, and then the rest in order. A node with a lease for all its missing pieces
-//! opens no availability stream, which would only announce its own pieces back.
+//! The positions of clients are read first, and then the rest in order. A node with a lease for all
+//! its missing pieces opens no availability stream, which would only announce its own pieces back.
 
 mod ceiling;
 mod giving_way;
@@ -27,11 +28,12 @@ use ranges::ReadPace;
 
 /// The pieces at the front of a fallback's read that no parent is asked for.
 const RESERVED_PIECES: u32 = 16;
-/// The most pieces that only this node may have while children wait. It bounds what must be read again if this node
-/// dies, and is enough to keep its uplink busy.
+/// The most pieces that only this node may have while children wait. It bounds what must be read
+/// again if this node dies, and is enough to keep its uplink busy.
 const MAX_LEAD: u32 = 64;
-/// How often in a row a range is requested again that upstream has ignored, after it has honoured another. Hosts behind
-/// one name may differ, and a request costs less than reading everything again.
+/// How often in a row a range is requested again that upstream has ignored, after it has honoured
+/// another. Hosts behind one name may differ, and a request costs less than reading everything
+/// again.
 const MAX_IGNORED_RANGES: u32 = 8;
 /// Reading resumes if no child has taken a piece for this long.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,8 +75,8 @@ impl UnreplicatedPieces {
         self.has_children
     }
 
-    /// Whether reading pauses until children catch up. Pieces from `gap` on do not count: a child that reads in order cannot
-    /// take them yet.
+    /// Whether reading pauses until children catch up. Pieces from `gap` on do not count: a child
+    /// that reads in order cannot take them yet.
     fn is_long(&self, now: Duration, gap: Option<u32>) -> bool {
         self.has_children
             && self.unsent.len() >= MAX_LEAD
@@ -130,11 +132,13 @@ struct HeldLease {
 pub(super) enum OwnRead {
     /// After a digest mismatch. If it fails, so does the download.
     Clean,
-    /// While there is no scheduler; the next one adopts it or ends it. If it fails, so does the download.
+    /// While there is no scheduler; the next one adopts it or ends it. If it fails, so does the
+    /// download.
     Unscheduled,
     /// The last step. No scheduler can end it.
     Fallback {
-        /// The most pieces in its next request, which grows with those read. `None` if no node could use them.
+        /// The most pieces in its next request, which grows with those read. `None` if no node
+        /// could use them.
         request_pieces: Option<u32>,
     },
 }
@@ -142,7 +146,8 @@ pub(super) enum OwnRead {
 #[derive(Debug)]
 struct RunningRangeRead {
     pieces: Range<u32>,
-    /// The piece after the last one that it has delivered. It does not report those that the node holds already.
+    /// The piece after the last one that it has delivered. It does not report those that the node
+    /// holds already.
     position: u32,
     /// The bytes of its body so far.
     received: u64,
@@ -255,7 +260,8 @@ impl UpstreamReader {
         self.ranged
     }
 
-    /// Whether a scheduler has leased all missing pieces to this node, so that no parent is asked for any.
+    /// Whether a scheduler has leased all missing pieces to this node, so that no parent is asked
+    /// for any.
     pub(super) fn has_whole_lease(&self, core: &DownloadCore) -> bool {
         self.lease.as_ref().is_some_and(|lease| {
             let mut covered = core.held.clone();
@@ -269,7 +275,8 @@ impl UpstreamReader {
     /// The pieces that parents are not asked for.
     pub(super) fn reserved(&self, core: &DownloadCore) -> Vec<Range<u32>> {
         let mut reserved = match self.own_read {
-            // Only the next pieces of each read, which may cover all that is missing: otherwise no parent could ever deliver.
+            // Only the next pieces of each read, which may cover all that is missing: otherwise no
+            // parent could ever deliver.
             Some(OwnRead::Fallback { .. }) => {
                 let next = |read: &RunningRangeRead| {
                     let first = core.held.end_of_run(read.pieces.start);
@@ -288,8 +295,9 @@ impl UpstreamReader {
 
     /// The first piece that parents may be asked for, unless it is urgent; `None` for no piece.
     ///
-    /// What earlier readers have read would compete for the downlink with a read that the whole swarm waits for. But pieces
-    /// beyond the start of the lease are a challenger's, which has their only copy until clients get there.
+    /// What earlier readers have read would compete for the downlink with a read that the whole
+    /// swarm waits for. But pieces beyond the start of the lease are a challenger's, which has
+    /// their only copy until clients get there.
     pub(super) fn first_from_parents(&self, core: &DownloadCore) -> Option<u32> {
         if !self.is_reading() || core.demand.has_readers() {
             return Some(0);
@@ -306,8 +314,8 @@ impl UpstreamReader {
         }
     }
 
-    /// Repositories come before URLs, because a wrong URL for a digest is detected only at the end. The first
-    /// repository restarts any reads from URLs.
+    /// Repositories come before URLs, because a wrong URL for a digest is detected only at the end.
+    /// The first repository restarts any reads from URLs.
     pub(super) fn add_origin(&mut self, core: &mut DownloadCore, origin: ContentOrigin) {
         if self.origins.contains(&origin) {
             return;
@@ -358,7 +366,8 @@ impl UpstreamReader {
         }
     }
 
-    /// A file's URL comes from the nodes that want it, not from the scheduler, and another lease holder may receive it.
+    /// A file's URL comes from the nodes that want it, not from the scheduler, and another lease
+    /// holder may receive it.
     pub(super) fn return_lease_without_source(&mut self, core: &mut DownloadCore) {
         if self.origins.is_empty() && core.now >= self.newest_lease.1 + timeouts::FILE_URL {
             self.return_lease(core, ReturnReason::Unavailable);
@@ -460,7 +469,8 @@ impl UpstreamReader {
         }
     }
 
-    /// Whether reading pauses until children catch up. A slow child must not slow this node's own client.
+    /// Whether reading pauses until children catch up. A slow child must not slow this node's own
+    /// client.
     pub(super) fn waits_for_children(&self, core: &DownloadCore) -> bool {
         let gap = self.reads.values().map(|read| read.position).min();
         !core.demand.has_readers() && self.lead.is_long(core.now, gap)
@@ -472,9 +482,10 @@ impl UpstreamReader {
             .is_some_and(|lease| lease.trial_bytes.is_some())
     }
 
-    /// Cancels the reads that have come to pieces outside `assigned`. Until then a request goes on when its lease shrinks: a
-    /// new one would waste the bytes in flight. For that reason it also goes on if all of its rest may be in flight, until the
-    /// new reader turns out to be ahead of it.
+    /// Cancels the reads that have come to pieces outside `assigned`. Until then a request goes on
+    /// when its lease shrinks: a new one would waste the bytes in flight. For that reason it also
+    /// goes on if all of its rest may be in flight, until the new reader turns out to be ahead of
+    /// it.
     fn cancel_reads_beyond(&mut self, core: &mut DownloadCore, assigned: &[Range<u32>]) {
         // Without ranges, another node would have to start from the first byte.
         if self.ranged == Some(false) {
@@ -525,8 +536,9 @@ impl UpstreamReader {
         });
     }
 
-    /// The open pieces in reading order: first the runs at clients' positions (flagged), then the rest from the start.
-    /// Otherwise a client that reads the end of a large archive or table first would wait for all of it.
+    /// The open pieces in reading order: first the runs at clients' positions (flagged), then the
+    /// rest from the start. Otherwise a client that reads the end of a large archive or table first
+    /// would wait for all of it.
     fn in_order(core: &DownloadCore, open: &PieceSet) -> Vec<(bool, Range<u32>)> {
         let awaited: BTreeSet<_> = core.demand.cursors().collect();
         let mut order = Vec::new();
@@ -613,7 +625,8 @@ impl UpstreamReader {
         server: BlobServer,
     ) {
         if self.is_plain(number) {
-            // It has reconnected, and gets the whole blob again. That is of no use while other ranges are honoured.
+            // It has reconnected, and gets the whole blob again. That is of no use while other
+            // ranges are honoured.
             if !ranged && !self.avoids_ranges() {
                 self.cancel_reads(core, |other, _| other == number);
             } else if !ranged && self.falls_back_to_plain_read(core, number) {
@@ -670,7 +683,8 @@ impl UpstreamReader {
         let is_only_source = matches!(self.own_read, Some(OwnRead::Clean | OwnRead::Unscheduled));
         match result {
             Err(_) if self.has_plain_read() => self.halve_connections(core),
-            // The other reads continue and pick up this one's remaining pieces. If there are none, the next one waits out an outage.
+            // The other reads continue and pick up this one's remaining pieces. If there are none,
+            // the next one waits out an outage.
             Err(_) if self.is_reading() || read.is_additional => {
                 self.ceiling.failed(core.now, self.reads.len())
             }

@@ -6,13 +6,16 @@
 //!                                          client           end
 //! ```
 //!
-//! A window is usually a [member](WindowRole::Member) of the swarm like any download. It fetches only pieces before its end,
-//! and the driver holds up a read that reaches beyond. It drops a piece only to make room, and then waits a little for
-//! [neighbours that still need it](super::exchange::followers). If the container runtime writes the layer to a file that the
-//! node can read, the window is *backed*: it offers all pieces that have passed, and waits for no neighbour. It frees them
-//! once the runtime has written them, and spends all of its memory ahead of the client.
+//! A window is usually a [member](WindowRole::Member) of the swarm like any download. It fetches
+//! only pieces before its end, and the driver holds up a read that reaches beyond. It drops a piece
+//! only to make room, and then waits a little for [neighbours that still need
+//! it](super::exchange::followers). If the container runtime writes the layer to a file that the
+//! node can read, the window is *backed*: it offers all pieces that have passed, and waits for no
+//! neighbour. It frees them once the runtime has written them, and spends all of its memory ahead
+//! of the client.
 //!
-//! Untrusted hashes are never used, since the bytes cannot wait for the whole digest: see [`sources`].
+//! Untrusted hashes are never used, since the bytes cannot wait for the whole digest: see
+//! [`sources`].
 
 mod choice;
 mod sources;
@@ -33,12 +36,13 @@ use sources::WindowSources;
 /// A new window. Enough for 10 Gbit/s at a round trip of 2 ms.
 const SHORT_BYTES: u64 = 4 << 20;
 const SHORT_PIECES: u32 = 8;
-/// A member that only takes pieces from holders. A request for a step of it costs a tenth of the CPU time of its bytes.
+/// A member that only takes pieces from holders. A request for a step of it costs a tenth of the
+/// CPU time of its bytes.
 const STREAM_BYTES: u64 = 8 << 20;
 /// A window that reads parallel ranges, or exchanges pieces and is not backed.
 const LONG_BYTES: u64 = 32 << 20;
-/// What a node's backed windows fetch ahead together while they exchange pieces. A piece must reach all nodes while their
-/// windows move by this much, and each hop takes the time of some pieces.
+/// What a node's backed windows fetch ahead together while they exchange pieces. A piece must reach
+/// all nodes while their windows move by this much, and each hop takes the time of some pieces.
 const AHEAD_BYTES: u64 = 24 << 20;
 const AHEAD_PIECES: RangeInclusive<u32> = 12..=64;
 /// A backed window keeps this much behind its client, since partners ask for those pieces next.
@@ -47,14 +51,17 @@ const SPARE_BYTES: u64 = 2 << 20;
 const KEPT_SHARE: u32 = 8;
 /// A window moves by this part of what it fetches ahead, so that one request brings several pieces.
 pub(super) const STEPS: u32 = 4;
-/// A client is slow if most of the pieces ahead have lately waited for it, this much longer than not.
+/// A client is slow if most of the pieces ahead have lately waited for it, this much longer than
+/// not.
 const SLOW_CLIENT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WindowRole {
-    /// It joins the swarm, offers its pieces, and may hold a lease. A node has one member for each content.
+    /// It joins the swarm, offers its pieces, and may hold a lease. A node has one member for each
+    /// content.
     Member,
-    /// It only takes pieces, and reads upstream with one request. For ranges, and for further clients of the node.
+    /// It only takes pieces, and reads upstream with one request. For ranges, and for further
+    /// clients of the node.
     Guest,
 }
 
@@ -69,7 +76,8 @@ pub struct WindowPlan {
     pub parents: Vec<Parent>,
     /// The candidates for owning the content, in any order.
     pub owners: Vec<Host>,
-    /// The node has room, so the window gives way to a download into the store if hashes are untrusted.
+    /// The node has room, so the window gives way to a download into the store if hashes are
+    /// untrusted.
     pub can_store: bool,
 }
 
@@ -77,7 +85,8 @@ impl WindowPlan {
     /// One piece arrives while the client reads another.
     pub const MIN_LENGTH: u32 = 2;
 
-    /// The length that a new window asks for. A guest keeps it, since its client may not read all that it has requested.
+    /// The length that a new window asks for. A guest keeps it, since its client may not read all
+    /// that it has requested.
     pub fn first_length(geometry: Geometry) -> u32 {
         geometry.pieces_in(SHORT_BYTES).max(Self::MIN_LENGTH)
     }
@@ -110,7 +119,8 @@ fn ahead_length(geometry: Geometry, downloads: u32) -> u32 {
 pub struct WindowExtent {
     /// Earlier pieces are to be freed, and later ones must wait.
     pub in_memory: Range<u32>,
-    /// Earlier pieces are to be freed once the runtime has written them, although there is memory for them.
+    /// Earlier pieces are to be freed once the runtime has written them, although there is memory
+    /// for them.
     pub first_useful: u32,
     /// The pieces that there is memory for.
     pub length: u32,
@@ -145,7 +155,8 @@ impl DownloadWindow {
         self.in_memory.end
     }
 
-    /// The pieces that it fetches ahead of its client, unless neighbours need more of the earlier ones.
+    /// The pieces that it fetches ahead of its client, unless neighbours need more of the earlier
+    /// ones.
     pub(super) fn ahead(&self) -> u32 {
         let keeps_some =
             self.is_long && !self.is_backed && (self.length as usize) < self.pieces.len();
@@ -261,7 +272,8 @@ impl DownloadState {
             .allow_more_hedges(WindowPlan::first_length(core.geometry));
         match plan.role {
             WindowRole::Guest => self.new_parents = Some(plan.parents),
-            // No scheduler invites a seed to private content, but one with credentials can keep it for later nodes.
+            // No scheduler invites a seed to private content, but one with credentials can keep it
+            // for later nodes.
             WindowRole::Member
                 if core.id.is_private_task() && plan.parents.is_empty() && !plan.can_store =>
             {
@@ -322,7 +334,8 @@ impl DownloadState {
         window.in_memory = start..end.min(start + window.length).max(window.end());
     }
 
-    /// Books the time since the last tick to the client or the neighbours that the window waits for.
+    /// Books the time since the last tick to the client or the neighbours that the window waits
+    /// for.
     pub(super) fn tick_window(&mut self) {
         let (now, is_full, first_missing) = (
             self.core.now,
@@ -358,7 +371,8 @@ impl DownloadState {
         self.exchange.book_delay(in_the_way, window.end(), passed);
     }
 
-    /// A member that has all pieces stays for nodes that are behind, until they are silent or its memory is needed.
+    /// A member that has all pieces stays for nodes that are behind, until they are silent or its
+    /// memory is needed.
     pub(super) fn linger(&mut self) {
         let Some(window) = &mut self.core.window else {
             return;

@@ -1,7 +1,8 @@
 //! Limits the share of the uplink that background uploads take from uploads that clients wait for.
 //!
-//! The order of the queue is not enough: with free slots no queue forms, and all uploads share the uplink evenly. So while
-//! clients are served, one background upload runs at a time, with pauses in between.
+//! The order of the queue is not enough: with free slots no queue forms, and all uploads share the
+//! uplink evenly. So while clients are served, one background upload runs at a time, with pauses in
+//! between.
 
 use std::time::Duration;
 

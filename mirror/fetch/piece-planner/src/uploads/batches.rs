@@ -1,8 +1,9 @@
 //! Announces a node's new pieces to each child in batches.
 //!
-//! An announcement costs both nodes a packet and a wake-up, and those to all children cost a fifth of the CPU time
-//! of a pull. A node passes on each piece about once, so few children need to know of it at once. The children take
-//! turns: each new piece completes the batch of every fourth child.
+//! An announcement costs both nodes a packet and a wake-up, and those to all children cost a fifth
+//! of the CPU time of a pull. A node passes on each piece about once, so few children need to know
+//! of it at once. The children take turns: each new piece completes the batch of every fourth
+//! child.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use std::time::Duration;
 const BATCH: usize = 4;
 /// Longer pieces are announced singly. They are rare, and a window has only a few of them.
 pub(super) const MAX_BATCHED_PIECE: u64 = 1 << 20;
-/// An incomplete batch is announced when no piece has arrived for a batch's usual time, or at the latest for this long.
+/// An incomplete batch is announced when no piece has arrived for a batch's usual time, or at the
+/// latest for this long.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
 /// The pieces of one content that this node has received last.
@@ -35,8 +37,9 @@ impl AnnouncementBatches {
         self.last_at = now;
     }
 
-    /// The incomplete batch of the child at `position`, and when it is announced anyway. The first and the last two
-    /// batches of a download are not delayed: then children have nothing else to request.
+    /// The incomplete batch of the child at `position`, and when it is announced anyway. The first
+    /// and the last two batches of a download are not delayed: then children have nothing else to
+    /// request.
     pub(super) fn incomplete(
         &self,
         position: usize,

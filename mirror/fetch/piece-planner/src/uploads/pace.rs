@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use darner_mirror_peer_client::peers::MAX_RUN;
 
-/// The initial number of slots, unless fewer are configured. With few slots, each piece is complete soon and can be
-/// passed on. Four do not keep a real link busy: a child's downlink gives each of its connections only a share.
+/// The initial number of slots, unless fewer are configured. With few slots, each piece is complete
+/// soon and can be passed on. Four do not keep a real link busy: a child's downlink gives each of
+/// its connections only a share.
 const INITIAL_SLOTS: u32 = 8;
-/// The initial number of those that uploads to windows take at a time. With eight, windows of twelve pieces take a fifth longer.
+/// The initial number of those that uploads to windows take at a time. With eight, windows of
+/// twelve pieces take a fifth longer.
 const INITIAL_WINDOW_SLOTS: u32 = 3;
 /// The minimum length of a measurement, in time and runs.
 const WINDOW: Duration = Duration::from_millis(500);
@@ -101,8 +103,8 @@ impl UploadPace {
     /// How long it takes a child to get a piece and pass it on. Both steps need a request and an
     /// upload, and both nodes may have others to serve.
     pub(super) fn hop_time(&self) -> Duration {
-        // `reaction` grows with this node's backlog of unsent pieces, which the child does not have. It is capped, because
-        // the whole swarm waits for the result if the child fails.
+        // `reaction` grows with this node's backlog of unsent pieces, which the child does not
+        // have. It is capped, because the whole swarm waits for the result if the child fails.
         let request = self.reaction.min(self.average_run_time * 2);
         ((self.average_run_time + request) * 8).clamp(MIN_RESERVATION, MAX_HOP_TIME)
     }

@@ -7,8 +7,9 @@
 //! that gets the piece from no other node loses only a moment. Pieces that were sent least often
 //! are sent first.
 //!
-//! Lease holders and seeds are sources. Their children without windows take turns as owners, across all blobs. A source
-//! sends second copies while its uplink would be idle, or to a child that has waited long.
+//! Lease holders and seeds are sources. Their children without windows take turns as owners, across
+//! all blobs. A source sends second copies while its uplink would be idle, or to a child that has
+//! waited long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -59,9 +60,9 @@ struct Reservation {
 /// The number of children whose last turn is kept.
 const MAX_CHILDREN: usize = 1024;
 
-/// Selects the child for which a source reserves its next new piece: the one that has waited longest, across all
-/// contents. Otherwise all layers of one piece would go to the same child, and its uplink would have to serve the
-/// others.
+/// Selects the child for which a source reserves its next new piece: the one that has waited
+/// longest, across all contents. Otherwise all layers of one piece would go to the same child, and
+/// its uplink would have to serve the others.
 #[derive(Debug, Default)]
 pub(super) struct RoundRobin {
     /// The turn in which each child last had a piece.
@@ -271,8 +272,9 @@ impl PieceSpread {
         withheld
     }
 
-    /// Whether a child that sent its request at `requested_at` may get the piece. If it was reserved
-    /// for another child then, that child may have passed it on since, so a new request is needed.
+    /// Whether a child that sent its request at `requested_at` may get the piece. If it was
+    /// reserved for another child then, that child may have passed it on since, so a new request is
+    /// needed.
     fn is_open(&self, child: UploadChildId, index: u32, requested_at: Duration) -> bool {
         self.turn(index)
             .is_none_or(|turn| turn.owner == Some(child) || requested_at >= turn.open_at)

@@ -1,12 +1,15 @@
-//! Decides whether a request for a manifest is sent to a registry that has just failed the same client. Pure.
+//! Decides whether a request for a manifest is sent to a registry that has just failed the same
+//! client. Pure.
 //!
-//! A registry may fail anonymous requests and answer an account, or the other way round. So the first request of each sender
-//! always goes, and so does the next step after an answer. A *repeat* follows a failure of the same sender. It must leave a
-//! reserve: for the other sender, and under a rate limit also for a last round after a pause.
+//! A registry may fail anonymous requests and answer an account, or the other way round. So the
+//! first request of each sender always goes, and so does the next step after an answer. A *repeat*
+//! follows a failure of the same sender. It must leave a reserve: for the other sender, and under a
+//! rate limit also for a last round after a pause.
 
 use darner_proto::peer::FailureCause;
 
-/// Requests for manifests that one request of a client causes at a failing registry, on all nodes together.
+/// Requests for manifests that one request of a client causes at a failing registry, on all nodes
+/// together.
 const MAX_ATTEMPTS: u8 = 8;
 /// A `HEAD`, the `GET` that replaces it, and one retry.
 const MAX_SHARE: u8 = 3;
@@ -69,7 +72,8 @@ impl Attempts {
         (self.left / 2).min(MAX_SHARE)
     }
 
-    /// An owner may lack a route that this node has, so only its rate limit makes this node's request a repeat.
+    /// An owner may lack a route that this node has, so only its rate limit makes this node's
+    /// request a repeat.
     pub(super) fn charge_owner(&mut self, share: u8, cause: FailureCause) {
         let used = match cause {
             FailureCause::Pending | FailureCause::TimedOut => share.min(1),

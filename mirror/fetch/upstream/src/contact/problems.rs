@@ -1,6 +1,8 @@
-//! The failed connections that have cost clients a pull. They are the node's problem, until the host answers.
+//! The failed connections that have cost clients a pull. They are the node's problem, until the
+//! host answers.
 //!
-//! Other failures are not: a mirror may have no way to a registry by design, because seeds or a cache read for it.
+//! Other failures are not: a mirror may have no way to a registry by design, because seeds or a
+//! cache read for it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -28,8 +30,9 @@ struct ReportedHost {
 }
 
 impl Upstreams {
-    /// Notes that a client was refused because `upstream` cannot be reached. `is_real` says that the client has shown that the
-    /// registry exists. Returns the cause and its remedy; `None` if no connection has failed.
+    /// Notes that a client was refused because `upstream` cannot be reached. `is_real` says that
+    /// the client has shown that the registry exists. Returns the cause and its remedy; `None` if
+    /// no connection has failed.
     pub fn report_refusal(&self, upstream: &Upstream, is_real: bool) -> Option<String> {
         let contact = upstream.contacts().failing()?;
         let (cause, was_reached) = contact.failure()?;

@@ -1,4 +1,5 @@
-//! Decides whether a request tries to connect to a host, and for how long a failure is probed and reported. Pure.
+//! Decides whether a request tries to connect to a host, and for how long a failure is probed and
+//! reported. Pure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +11,17 @@ use super::failure::ConnectCause;
 
 /// A connection that fails sooner costs a client no wait, so each request tries for itself.
 const QUICK_FAILURE: Duration = Duration::from_secs(1);
-/// A host that has answered before may be restarting, so requests are retried this long after its first failure.
+/// A host that has answered before may be restarting, so requests are retried this long after its
+/// first failure.
 const RETRIED_FOR: Duration = Duration::from_secs(1);
 /// A failure is a problem of the node for this long after it has cost a client a pull.
 const REPORTED_FOR: Duration = Duration::from_secs(3600);
-/// A host that no request has needed for this long is no longer probed, and its failure is forgotten.
+/// A host that no request has needed for this long is no longer probed, and its failure is
+/// forgotten.
 const PROBED_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// The shortest waits for a host that is probably down. A pull resolves one tag, and may need dozens of digests.
+/// The shortest waits for a host that is probably down. A pull resolves one tag, and may need
+/// dozens of digests.
 const MIN_TAG_WAIT: Duration = Duration::from_secs(1);
 const MIN_DIGEST_WAIT: Duration = Duration::from_millis(200);
 /// A new connection takes this many round trips until its response: DNS, TCP, TLS and HTTP.

@@ -1,11 +1,13 @@
-//! Turns the identity of this pod or machine in its cloud into a login for the cloud's registry (`cloud_identity`).
+//! Turns the identity of this pod or machine in its cloud into a login for the cloud's registry
+//! (`cloud_identity`).
 //!
-//! The addresses of identity services come from the environment or are the cloud's fixed ones. No client and no registry
-//! has a say in them, so they bypass the address guard; redirects are not followed.
+//! The addresses of identity services come from the environment or are the cloud's fixed ones. No
+//! client and no registry has a say in them, so they bypass the address guard; redirects are not
+//! followed.
 //!
-//! The login is renewed every half hour, and goes only to a host that is a registry of that cloud, never to
-//! `public.ecr.aws`. The SDKs' variables for endpoints and `AWS_CA_BUNDLE` apply. `~/.aws` and Google's key and federation
-//! files are not read. The identity of an ECS task is untested.
+//! The login is renewed every half hour, and goes only to a host that is a registry of that cloud,
+//! never to `public.ecr.aws`. The SDKs' variables for endpoints and `AWS_CA_BUNDLE` apply. `~/.aws`
+//! and Google's key and federation files are not read. The identity of an ECS task is untested.
 
 mod aws;
 mod azure;
@@ -35,7 +37,8 @@ use request::IdentityClients;
 
 /// For all requests of one login, with their retries.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(100);
-/// How long a client waits for a login after the previous one has failed. This one will probably fail too.
+/// How long a client waits for a login after the previous one has failed. This one will probably
+/// fail too.
 const WAIT_AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// A login is renewed after half of its life, and after this time at the latest.
 const MAX_AGE: Duration = Duration::from_secs(30 * 60);
@@ -81,7 +84,8 @@ struct CloudLoginCache {
 }
 
 impl CloudIdentity {
-    /// `None` unless the settings ask for it, and the host that is contacted is a registry of a cloud.
+    /// `None` unless the settings ask for it, and the host that is contacted is a registry of a
+    /// cloud.
     pub(super) fn new(setup: &UpstreamSetup, origin: &RegistryOrigin) -> Option<Self> {
         Self::of_host(setup, &origin.host_and_port())
     }
@@ -99,8 +103,8 @@ impl CloudIdentity {
         Some(Self { state, renewal })
     }
 
-    /// The current login. A renewal runs in a task of its own: it delays no caller while the last login is valid, and a
-    /// caller that gives up does not cancel it.
+    /// The current login. A renewal runs in a task of its own: it delays no caller while the last
+    /// login is valid, and a caller that gives up does not cancel it.
     pub(super) async fn login(
         &self,
         transport: &RegistryTransport,
@@ -193,7 +197,8 @@ impl CloudLoginCache {
     fn record(&mut self, now: Instant, fetched: Result<CloudLogin, String>) {
         let wait = match fetched {
             Ok(login) => {
-                // The registry decides about a login that seems to have expired: this machine's clock may be wrong.
+                // The registry decides about a login that seems to have expired: this machine's
+                // clock may be wrong.
                 let life = login.life.clamp(2 * MIN_INTERVAL, MAX_LIFE);
                 (self.login, self.failure) = (Some((login, now + life)), None);
                 MAX_AGE.min(life / 2)

@@ -1,5 +1,5 @@
-//! Docker's `config.json`, Kubernetes' `.dockerconfigjson` and the older `.dockercfg`: which entry is
-//! a registry's. Pure.
+//! Docker's `config.json`, Kubernetes' `.dockerconfigjson` and the older `.dockercfg`: which entry
+//! is a registry's. Pure.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,8 @@ impl DockerConfig {
         if new {
             return serde_json::from_value(value).ok();
         }
-        // `.dockercfg` has the entries of "auths" at the top level. Docker's other settings have another shape.
+        // `.dockercfg` has the entries of "auths" at the top level. Docker's other settings have
+        // another shape.
         let auths = serde_json::from_value(value).unwrap_or_default();
         Some(Self {
             auths,
@@ -130,8 +131,8 @@ fn password(username: &str, password: &str) -> Option<RegistryCredential> {
     })
 }
 
-/// How well a key fits: an exact host before a pattern, then by the length of its path, then the first of `hosts`,
-/// then without a port.
+/// How well a key fits: an exact host before a pattern, then by the length of its path, then the
+/// first of `hosts`, then without a port.
 fn rank(key: &str, hosts: &[String], repository: &str) -> Option<(bool, usize, bool, bool)> {
     let (host, path) = parts(key);
     let exact = hosts.contains(&host);
@@ -144,7 +145,8 @@ fn rank(key: &str, hosts: &[String], repository: &str) -> Option<(bool, usize, b
     fits.then_some((exact, path.len(), is_first, !key.contains(HTTPS_PORT)))
 }
 
-/// A key's host and path, in lower case and without the default port. `https://index.docker.io/v1/` is a host alone.
+/// A key's host and path, in lower case and without the default port. `https://index.docker.io/v1/`
+/// is a host alone.
 fn parts(key: &str) -> (String, String) {
     let key = key.to_ascii_lowercase();
     let key = key.split_once("://").map_or(&*key, |(_, rest)| rest);

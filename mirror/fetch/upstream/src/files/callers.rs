@@ -1,5 +1,5 @@
-//! Reads files with a client's own headers. Redirects are not followed, so that its credentials reach only the host
-//! that they are meant for.
+//! Reads files with a client's own headers. Redirects are not followed, so that its credentials
+//! reach only the host that they are meant for.
 
 use std::ops::Range;
 

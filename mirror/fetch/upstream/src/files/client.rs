@@ -20,7 +20,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 
-/// Builds its HTTP client on first use, because that holds its own copy of the system's certificates.
+/// Builds its HTTP client on first use, because that holds its own copy of the system's
+/// certificates.
 #[derive(Debug)]
 pub(super) struct RouteClient {
     pub(super) route: Option<RouteSettings>,

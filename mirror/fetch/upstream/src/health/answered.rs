@@ -1,6 +1,8 @@
-//! The registries that have ever answered this node. One that never has may work, and only lack a route from here.
+//! The registries that have ever answered this node. One that never has may work, and only lack a
+//! route from here.
 //!
-//! The file has one name on each line, after a line with its format. Without the file, the stores' records count.
+//! The file has one name on each line, after a line with its format. Without the file, the stores'
+//! records count.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

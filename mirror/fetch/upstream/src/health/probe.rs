@@ -1,8 +1,9 @@
-//! The requests of one probe: `/v2/`, an anonymous token, and a `HEAD` for manifests that are known to exist.
+//! The requests of one probe: `/v2/`, an anonymous token, and a `HEAD` for manifests that are known
+//! to exist.
 //!
-//! Real registries fail in parts, and keep `/v2/` and the token service working. One manifest that is served ends the probe, so a
-//! healthy registry usually gets four requests. Each has a new connection, since a client's request can make a gateway end a
-//! shared one.
+//! Real registries fail in parts, and keep `/v2/` and the token service working. One manifest that
+//! is served ends the probe, so a healthy registry usually gets four requests. Each has a new
+//! connection, since a client's request can make a gateway end a shared one.
 
 use std::collections::HashSet;
 use std::sync::Weak;
@@ -35,7 +36,8 @@ use crate::validate::is_web_page;
 
 /// The other manifests are requested unless the first is served within this time.
 const FIRST_MANIFEST_WAIT: Duration = Duration::from_millis(300);
-/// A connection has this much longer than `connect_timeout`, and a late one has this long for its response.
+/// A connection has this much longer than `connect_timeout`, and a late one has this long for its
+/// response.
 const BEYOND_CONNECT: Duration = Duration::from_secs(2);
 const NOT_SENT: ProbeResponse = ProbeResponse::Failing(FailingCause::Connection);
 const SILENCE: ProbeResponse = ProbeResponse::Down(DownCause::Silence);
@@ -166,7 +168,8 @@ async fn manifests(
             .filter(|it| Some(it) != own.first())
             .map(request),
     );
-    // A request that began later has had most of that time too, and other nodes wait only a second longer for this one.
+    // A request that began later has had most of that time too, and other nodes wait only a second
+    // longer for this one.
     while !is_served(&found)
         && found
             .iter()
@@ -178,7 +181,8 @@ async fn manifests(
     found
 }
 
-/// A cached token may still work after the registry has stopped issuing them, so each manifest gets a new one.
+/// A cached token may still work after the registry has stopped issuing them, so each manifest gets
+/// a new one.
 async fn manifest(
     endpoint: &Endpoint,
     mut service: Option<TokenService>,
@@ -343,7 +347,8 @@ async fn without_response(endpoint: &Endpoint, fault: UpstreamFault, url: &Url) 
     match ConnectCause::of(&error, transport.pool.uses_proxy_for(url)) {
         _ if error.is_timeout() => NO_CONNECTION,
         ConnectCause::UnknownName | ConnectCause::Silence | ConnectCause::Refused => NO_CONNECTION,
-        // A load balancer without servers ends each connection. A server that refuses this node's certificate may do the same.
+        // A load balancer without servers ends each connection. A server that refuses this node's
+        // certificate may do the same.
         ConnectCause::Handshake if !is_of_tls(&error) && !has_certificate => NO_CONNECTION,
         ConnectCause::Proxy if proxy_lacks_server(url).await => NO_CONNECTION,
         ConnectCause::ExpiredCertificate => ProbeResponse::Down(DownCause::ExpiredCertificate),

@@ -1,7 +1,7 @@
 //! Ends the report of failed reads when the registry is back.
 //!
-//! Only a read that succeeds would end that report, and after an outage no client may need the registry for a long time. So probes
-//! take the place of those reads.
+//! Only a read that succeeds would end that report, and after an outage no client may need the
+//! registry for a long time. So probes take the place of those reads.
 
 use std::sync::Weak;
 use std::time::Duration;

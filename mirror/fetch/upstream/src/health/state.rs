@@ -1,9 +1,10 @@
 //! Decides whether a caller gets the last verdict, or waits for a probe. Pure.
 //!
-//! One probe runs at a time. "Down" stands for a moment. Any other verdict serves only the callers that arrived before its probe
-//! began, since it may let a refusal withdraw an image.
+//! One probe runs at a time. "Down" stands for a moment. Any other verdict serves only the callers
+//! that arrived before its probe began, since it may let a refusal withdraw an image.
 //!
-//! A pull asks a holder several times. So while callers ask about a registry that hangs or drops packets, one probe follows another, and no caller waits for a new one.
+//! A pull asks a holder several times. So while callers ask about a registry that hangs or drops
+//! packets, one probe follows another, and no caller waits for a new one.
 
 use std::time::Duration;
 
@@ -14,11 +15,13 @@ use super::verdict::{DownCause, PrivateOpening, RegistryHealth};
 
 /// A rollout costs a failing registry one probe per node in this time.
 const DOWN_FOR: Duration = Duration::from_secs(1);
-/// For this long after a failed probe, requests are sent once. A pull in an outage probes more often than that.
+/// For this long after a failed probe, requests are sent once. A pull in an outage probes more
+/// often than that.
 const NO_RETRIES_FOR: Duration = Duration::from_secs(5);
 /// A probe that fails later than this has waited for a connection or a response.
 const SLOW_FAILURE: Duration = Duration::from_secs(3);
-/// For this long after a probe without a response, the next one need not be awaited to its end if it hangs at the same step.
+/// For this long after a probe without a response, the next one need not be awaited to its end if
+/// it hangs at the same step.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! Decides whether this node's other requests contradict a probe that has failed. Pure.
 //!
-//! A client can fill a gateway's limit, so that the gateway rejects the probe. But the client's own requests must pass the gateway
-//! for that, and this node sees their responses.
+//! A client can fill a gateway's limit, so that the gateway rejects the probe. But the client's own
+//! requests must pass the gateway for that, and this node sees their responses.
 //!
 //! | the probe fails at | that proves no outage while |
 //! |---|---|
@@ -20,10 +20,12 @@ use tokio::time::Instant;
 
 use super::verdict::DownCause;
 
-/// A response counts this long. A limit of one request per second lets the next one pass within that time.
+/// A response counts this long. A limit of one request per second lets the next one pass within
+/// that time.
 const COUNTS_FOR: Duration = Duration::from_millis(1500);
 
-/// A registry that fails in parts treats all requests of a class alike, except that it still refuses wrong credentials.
+/// A registry that fails in parts treats all requests of a class alike, except that it still
+/// refuses wrong credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum RequestClass {
     Token,
@@ -54,9 +56,11 @@ pub(crate) struct RecentTraffic(HashMap<TrafficEvent, Instant>);
 pub(super) struct ProbeFailure {
     pub(super) cause: DownCause,
     pub(super) is_at_entry: bool,
-    /// The probe before has just found an outage. If only manifests fail, its pulls bring both refusals and 503.
+    /// The probe before has just found an outage. If only manifests fail, its pulls bring both
+    /// refusals and 503.
     pub(super) continues_outage: bool,
-    /// The registry's host is still sending a response, which may hold one of a gateway's connections.
+    /// The registry's host is still sending a response, which may hold one of a gateway's
+    /// connections.
     pub(super) has_open_body: bool,
 }
 

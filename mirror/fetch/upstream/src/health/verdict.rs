@@ -71,7 +71,8 @@ pub enum FailingCause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrivateOpening {
     Closed,
-    /// The registry still checks logins, and a malformed one may fail too. So the request for the content itself must have failed.
+    /// The registry still checks logins, and a malformed one may fail too. So the request for the
+    /// content itself must have failed.
     AfterFailedContent,
     AfterAnyFailure,
 }
@@ -111,7 +112,8 @@ impl RegistryHealth {
         )
     }
 
-    /// Whether held public content is served for only a day, since the registry may have withdrawn it on purpose.
+    /// Whether held public content is served for only a day, since the registry may have withdrawn
+    /// it on purpose.
     pub fn limits_stale_content(self) -> bool {
         matches!(
             self,
@@ -252,7 +254,8 @@ impl ProbeFindings {
         let projects = empty.map(|it| it.0.project()).collect::<HashSet<_>>().len();
         RegistryHealth::Down(match responses().find_map(ProbeResponse::down) {
             _ if responses().any(ProbeResponse::is_served) => return RegistryHealth::Healthy,
-            // A client may own a project whose tokens fail, so one such token shows no more than a failing manifest.
+            // A client may own a project whose tokens fail, so one such token shows no more than a
+            // failing manifest.
             Some(cause) if responses().all(|it| matches!(it, ProbeResponse::TokenDown(_))) => cause,
             Some(DownCause::Silence) => DownCause::ManifestsSilent,
             Some(_) => DownCause::ManifestsFail,
@@ -306,7 +309,8 @@ mod tests {
         findings.verdict()
     }
 
-    /// For public images and the forecast: whether holders' tags count, and whether the cover ends after a day.
+    /// For public images and the forecast: whether holders' tags count, and whether the cover ends
+    /// after a day.
     #[test]
     fn each_failure_has_one_verdict_for_public_and_private_images() {
         let (down, one_day, other) = ((true, false), (false, true), (false, false));

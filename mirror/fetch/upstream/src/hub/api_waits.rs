@@ -1,5 +1,6 @@
-//! The waits that the hub has named for its API. Each holds for all calls of one caller, the node's own and those that it
-//! passes on: the hub counts them together, by token or else by address. Files have another quota.
+//! The waits that the hub has named for its API. Each holds for all calls of one caller, the node's
+//! own and those that it passes on: the hub counts them together, by token or else by address.
+//! Files have another quota.
 
 use std::time::Duration;
 

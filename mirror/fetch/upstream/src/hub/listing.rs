@@ -1,12 +1,14 @@
 //! Represents a revision of the hub and its files as manifests. Pure.
 //!
-//! A commit is an image. Every file that is not empty is a layer: a large one by its SHA-256, a small one by its git blob
-//! hash. Volatile fields such as download counts are left out, so that every node generates the same manifest.
+//! A commit is an image. Every file that is not empty is a layer: a large one by its SHA-256, a
+//! small one by its git blob hash. Volatile fields such as download counts are left out, so that
+//! every node generates the same manifest.
 //!
-//! A list that is too long for that is an index of *parts*, each with the entries of a range of paths. Parts have no
-//! layers: the links of one dataset would evict the store's records of images.
+//! A list that is too long for that is an index of *parts*, each with the entries of a range of
+//! paths. Parts have no layers: the links of one dataset would evict the store's records of images.
 //!
-//! So a commit with more than about 10,000 files does not appear in `darner images`, and only eviction removes it.
+//! So a commit with more than about 10,000 files does not appear in `darner images`, and only
+//! eviction removes it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -67,7 +69,8 @@ pub struct HubPart {
 #[serde(from = "Map<String, Value>")]
 pub struct HubEntry {
     pub path: String,
-    /// What the API says of it, without the hash that leads clients to the hub's own transfer protocol.
+    /// What the API says of it, without the hash that leads clients to the hub's own transfer
+    /// protocol.
     pub json: Box<str>,
     /// `None` for a folder.
     pub file: Option<HubFile>,
@@ -78,7 +81,8 @@ pub struct HubFile {
     pub size: u64,
     /// The ID that the hub's clients use: its SHA-256, or its git hash.
     pub tag: String,
-    /// The same as a key of content. `None` if it is malformed: the hub masks it for callers without access.
+    /// The same as a key of content. `None` if it is malformed: the hub masks it for callers
+    /// without access.
     pub digest: Option<Digest>,
     /// Whether it is in the hub's large file storage, and not in git.
     pub is_large: bool,
@@ -256,7 +260,8 @@ impl HubManifest {
     }
 }
 
-/// The repository that stands for the same revision under the name that the hub gives in its `manifest`, if that is another.
+/// The repository that stands for the same revision under the name that the hub gives in its
+/// `manifest`, if that is another.
 pub fn present_name(source: &Repository, manifest: &[u8]) -> Option<Repository> {
     #[derive(Deserialize)]
     struct NamedListing {

@@ -211,7 +211,8 @@ fn is_off(value: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Method, target and body; then what they are. `+` marks a request that wants more than a manifest has.
+    /// Method, target and body; then what they are. `+` marks a request that wants more than a
+    /// manifest has.
     const REQUESTS: &str = r#"GET /api/models/a/b => a/b@main Info+
 GET /api/models/a/tree => a/tree@main Info+
 GET /api/models/gpt2/revision/v1 => gpt2@v1 Info

@@ -1,9 +1,11 @@
 //! Describes a revision to a caller that may read all of it, with few calls of the hub's API.
 //!
-//! Any client may list the files of a gated model, and read its card and licence. The hub also redirects an old or
-//! differently capitalised name before it checks access. So none of these proves access: [`Hub::describe`] says what does.
+//! Any client may list the files of a gated model, and read its card and licence. The hub also
+//! redirects an old or differently capitalised name before it checks access. So none of these
+//! proves access: [`Hub::describe`] says what does.
 //!
-//! A branch is checked at each request, with a `HEAD` for one of its files. That names the commit, and files have a larger quota.
+//! A branch is checked at each request, with a `HEAD` for one of its files. That names the commit,
+//! and files have a larger quota.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +34,16 @@ const EMPTY_WEIGHT: usize = 4 << 10;
 
 /// A revision and a credential, since access differs between clients.
 type CallerRevision = (Revision, Option<HeaderValue>);
-/// With the time at which its look-up began. Locked during a look-up, which coalesces concurrent requests.
+/// With the time at which its look-up began. Locked during a look-up, which coalesces concurrent
+/// requests.
 type VerdictSlot = Arc<Mutex<Option<(Instant, RevisionVerdict)>>>;
 
 #[derive(Debug)]
 pub(super) struct HubRevisions {
     /// With their weights.
     verdicts: LazyCache<CallerRevision, (VerdictSlot, usize)>,
-    /// The commits that branches have just pointed to. A branch's description is that of its commit too.
+    /// The commits that branches have just pointed to. A branch's description is that of its commit
+    /// too.
     heads: LazyCache<CallerRevision, Arc<HubInfo>>,
 }
 
@@ -138,7 +142,8 @@ impl Hub {
         described
     }
 
-    /// Drops a caller's manifests after the hub has contradicted one: others may be of the same model.
+    /// Drops a caller's manifests after the hub has contradicted one: others may be of the same
+    /// model.
     pub(super) fn forget(&self, caller: &HubCaller<'_>) {
         let authorization = caller.authorization.clone();
         let is_callers = move |(_, of): &CallerRevision| *of == authorization;
@@ -146,9 +151,10 @@ impl Hub {
         self.revisions.heads.invalidate_keys(is_callers);
     }
 
-    /// Checks that the caller may read all files, since a registry serves a manifest only to clients that may read its
-    /// content. The hub must offer the largest large file and, for a gated repository, pass its `auth-check`. Some proxies
-    /// of the hub lack that route; then the large file decides.
+    /// Checks that the caller may read all files, since a registry serves a manifest only to
+    /// clients that may read its content. The hub must offer the largest large file and, for a
+    /// gated repository, pass its `auth-check`. Some proxies of the hub lack that route; then the
+    /// large file decides.
     async fn describe(
         &self,
         caller: &HubCaller<'_>,
@@ -227,8 +233,8 @@ impl Hub {
             && HubListing::parse(&known.bytes).is_some_and(|it| it.commit() == named))
     }
 
-    /// Whether the hub offers the caller a file that it refuses anonymous clients. That renews access without a call of
-    /// the API.
+    /// Whether the hub offers the caller a file that it refuses anonymous clients. That renews
+    /// access without a call of the API.
     async fn passes_gate(
         &self,
         caller: &HubCaller<'_>,

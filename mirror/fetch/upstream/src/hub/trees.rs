@@ -1,7 +1,8 @@
-//! Reads the list of a commit's files from the hub, once: it never changes, and each page counts against a small quota.
+//! Reads the list of a commit's files from the hub, once: it never changes, and each page counts
+//! against a small quota.
 //!
-//! A read that is cancelled or rate limited continues with its next page. A list proves no access, so callers with
-//! tokens share one.
+//! A read that is cancelled or rate limited continues with its next page. A list proves no access,
+//! so callers with tokens share one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +29,8 @@ const EMPTY_WEIGHT: usize = 4 << 10;
 
 #[derive(Debug)]
 pub(super) struct HubTrees {
-    /// By commit and by whether the caller has a token, with their weights. A list is locked while it is read.
+    /// By commit and by whether the caller has a token, with their weights. A list is locked while
+    /// it is read.
     lists: LazyCache<(Revision, bool), (SharedTreeRead, usize)>,
     last_page_at: parking_lot::Mutex<Option<Instant>>,
 }
@@ -79,7 +81,8 @@ impl TreeRead {
 }
 
 impl Hub {
-    /// Whether a page of a list has come. A long list outlasts the timeout of a look-up, although the hub is up.
+    /// Whether a page of a list has come. A long list outlasts the timeout of a look-up, although
+    /// the hub is up.
     pub(crate) fn has_listed_since(&self, when: Instant) -> bool {
         self.trees.last_page_at.lock().is_some_and(|at| at >= when)
     }

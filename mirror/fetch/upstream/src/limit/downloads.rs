@@ -1,14 +1,16 @@
-//! The slots for bodies of blobs at one registry. Downloads that clients wait for get them first. Large blobs cannot take
-//! all of them, so a small pull never waits for a large one to end.
+//! The slots for bodies of blobs at one registry. Downloads that clients wait for get them first.
+//! Large blobs cannot take all of them, so a small pull never waits for a large one to end.
 //!
-//! Some registries allow a client only a few downloads at a time, and answer 429 to more. A backoff would then stop the
-//! downloads that the registry does accept. So a 429 among other downloads lowers the number of slots instead, and the
-//! refused download queues again.
+//! Some registries allow a client only a few downloads at a time, and answer 429 to more. A backoff
+//! would then stop the downloads that the registry does accept. So a 429 among other downloads
+//! lowers the number of slots instead, and the refused download queues again.
 //!
-//! A gateway before a registry may count the connections of all its clients, and answer 503 or 429. If the registry sends its
-//! blobs itself, further ranges then keep to half of the downloads that it has accepted at once.
+//! A gateway before a registry may count the connections of all its clients, and answer 503 or 429.
+//! If the registry sends its blobs itself, further ranges then keep to half of the downloads that
+//! it has accepted at once.
 //!
-//! Background downloads get half of the slots at most, and none of them starts just after such a 429.
+//! Background downloads get half of the slots at most, and none of them starts just after such
+//! a 429.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -24,9 +26,11 @@ use tokio::time::{Instant, sleep_until};
 use super::super::Access;
 use crate::failures::MAX_WAIT;
 
-/// Background downloads that start at once. Each answer allows one more, so a limit is met by one request and not by a burst.
+/// Background downloads that start at once. Each answer allows one more, so a limit is met by one
+/// request and not by a burst.
 const FIRST_WINDOW: usize = 2;
-/// How long background downloads keep away from a limit that the registry has shown, and ranges from one that it has shown twice.
+/// How long background downloads keep away from a limit that the registry has shown, and ranges
+/// from one that it has shown twice.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// How long a 429 without `Retry-After` lowers the slots. The other downloads go on meanwhile.
@@ -85,7 +89,8 @@ struct DownloadSlotState {
     for_ranges: Option<ShownLimit>,
     /// Whether the registry sends its blobs itself.
     is_direct: bool,
-    /// The running downloads that have a response, and their highest number since the slots were last idle.
+    /// The running downloads that have a response, and their highest number since the slots were
+    /// last idle.
     accepted: BTreeSet<u64>,
     most_accepted: usize,
 }
@@ -133,7 +138,8 @@ impl DownloadSlotState {
         self.for_ranges = Some(ShownLimit { until, ..limit });
     }
 
-    /// Returns whether it has. Storage serves no other clients through a gateway, and a single download shows no limit.
+    /// Returns whether it has. Storage serves no other clients through a gateway, and a single
+    /// download shows no limit.
     fn halve_ranges(&mut self, at: Instant) -> bool {
         let applies = self.is_direct && self.most_accepted > 1;
         if applies {
@@ -199,8 +205,8 @@ impl DownloadSlots {
         Self(Arc::new((Mutex::new(state), Notify::new())))
     }
 
-    /// Whether a download that a client waits for could start without queueing. A slot that was just freed belongs to the
-    /// next queued download, although its task has not woken yet.
+    /// Whether a download that a client waits for could start without queueing. A slot that was
+    /// just freed belongs to the next queued download, although its task has not woken yet.
     pub(super) fn has_room(&self, kind: SlotKind) -> bool {
         let state = self.0.0.lock();
         let now = Instant::now();
@@ -243,8 +249,9 @@ impl DownloadSlots {
         }
     }
 
-    /// Records a 429 for a running download of `account`. Returns whether other downloads may have caused it. A long wait
-    /// means a quota, unless background downloads or the ranges of large blobs have added to the requests of the clients.
+    /// Records a 429 for a running download of `account`. Returns whether other downloads may have
+    /// caused it. A long wait means a quota, unless background downloads or the ranges of large
+    /// blobs have added to the requests of the clients.
     pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
         let mut state = self.0.0.lock();
         let at = Instant::now();

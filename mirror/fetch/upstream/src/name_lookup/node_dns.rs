@@ -1,8 +1,9 @@
 //! Asks the name servers of a Kubernetes node from the mirror's pod.
 //!
-//! The pod's own resolver uses the cluster's DNS, which the mirror needs to find Services. The container runtime uses the
-//! node's, so it still pulls while CoreDNS is down. libc reads only one `resolv.conf`, hence this small client (RFC 1035).
-//! Where it finds no address, the caller asks the pod's resolver.
+//! The pod's own resolver uses the cluster's DNS, which the mirror needs to find Services. The
+//! container runtime uses the node's, so it still pulls while CoreDNS is down. libc reads only one
+//! `resolv.conf`, hence this small client (RFC 1035). Where it finds no address, the caller asks
+//! the pod's resolver.
 
 use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
@@ -37,7 +38,8 @@ struct ResolverSettings {
     ndots: usize,
 }
 
-/// The addresses that the node's name servers give for `name`. `None` outside the chart's pods, and for names in `/etc/hosts`.
+/// The addresses that the node's name servers give for `name`. `None` outside the chart's pods, and
+/// for names in `/etc/hosts`.
 pub(super) fn addresses(name: &str) -> Option<Vec<IpAddr>> {
     let settings = ResolverSettings::parse(&fs::read_to_string(NODE_SETTINGS).ok()?);
     let hosts = fs::read_to_string(HOSTS).unwrap_or_default();
@@ -149,7 +151,8 @@ fn query(name: &str, kind: u16) -> Option<Vec<u8>> {
     Some(query)
 }
 
-/// The server has followed any aliases, so each address among the answers counts. A truncated response has some of them.
+/// The server has followed any aliases, so each address among the answers counts. A truncated
+/// response has some of them.
 fn addresses_in(response: &[u8], query: &[u8]) -> Option<Vec<IpAddr>> {
     let (header, rest) = response.split_first_chunk::<HEADER_BYTES>()?;
     let (question, mut records) = rest.split_at_checked(query.len() - HEADER_BYTES)?;

@@ -192,7 +192,8 @@ async fn the_operators_credentials_read_only_public_blobs() {
     );
 }
 
-/// A registry with tokens that limits anonymous `GET`s. It answers anonymous `HEAD`s of the blob with `head`.
+/// A registry with tokens that limits anonymous `GET`s. It answers anonymous `HEAD`s of the blob
+/// with `head`.
 fn limiting(head: fn() -> MockResponse) -> MockServer {
     MockServer::start(
         move |seen| match (&*seen.path, seen.header("authorization")) {

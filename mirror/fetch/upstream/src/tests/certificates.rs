@@ -1,4 +1,5 @@
-//! The client certificate is sent to the registry and to no other host, and a registry's certificate may change.
+//! The client certificate is sent to the registry and to no other host, and a registry's
+//! certificate may change.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -13,7 +13,8 @@ use super::*;
 const LARGE: u64 = 1 << 30;
 const RANGE: Range<u64> = 0..1 << 20;
 
-/// The TLS connections over which a server with these protocols gets four ranges that are open at once.
+/// The TLS connections over which a server with these protocols gets four ranges that are open at
+/// once.
 async fn connections(protocols: &[&str], size: u64) -> usize {
     let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let provider = rustls::crypto::aws_lc_rs::default_provider();

@@ -1,4 +1,5 @@
-//! What a probe finds beside this node's other requests, and what it means for a request that is late.
+//! What a probe finds beside this node's other requests, and what it means for a request that is
+//! late.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 

@@ -1,13 +1,14 @@
 //! Decides when the operator's account reads content that all clients will get.
 //!
-//! A blob is requested anonymously, so the read itself shows that it is public. The account is the fallback where that
-//! is rate limited, and at a mirror of the registry that demands credentials. It reads only a blob that the registry
-//! has offered anonymously. Other content of the repository proves nothing: a manifest can list any blob, and a
-//! repository can turn private at any moment.
+//! A blob is requested anonymously, so the read itself shows that it is public. The account is the
+//! fallback where that is rate limited, and at a mirror of the registry that demands credentials.
+//! It reads only a blob that the registry has offered anonymously. Other content of the repository
+//! proves nothing: a manifest can list any blob, and a repository can turn private at any moment.
 //!
 //! An anonymous offer counts for ten minutes, or until the registry refuses that blob.
 //!
-//! In the same cases the account reads a manifest, by the digest that the registry has just named for an anonymous `HEAD`.
+//! In the same cases the account reads a manifest, by the digest that the registry has just named
+//! for an anonymous `HEAD`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +105,8 @@ async fn manifest_at_cache(
     with_login(cache, RegistryRequest { object, ..request }, next).await
 }
 
-/// What anonymous clients get for the request. It is named by digest, since a tag may resolve to another manifest for the account.
+/// What anonymous clients get for the request. It is named by digest, since a tag may resolve to
+/// another manifest for the account.
 async fn offered_manifest(
     request: RegistryRequest,
     service: &RegistryService,

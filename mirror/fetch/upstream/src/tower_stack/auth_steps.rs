@@ -1,8 +1,8 @@
 //! Decides which credentials to send to a registry next. Pure.
 //!
-//! First the cached token, then what the challenge requires: the operator's credentials, then an anonymous token.
-//! Registries reject an expired token in many ways, and the challenge may then differ from that for a request without a
-//! token.
+//! First the cached token, then what the challenge requires: the operator's credentials, then an
+//! anonymous token. Registries reject an expired token in many ways, and the challenge may then
+//! differ from that for a request without a token.
 
 use http::StatusCode;
 

@@ -1,4 +1,5 @@
-//! Answers the challenge of a refused request, as containerd does: with a token for the service and scope that it names.
+//! Answers the challenge of a refused request, as containerd does: with a token for the service and
+//! scope that it names.
 
 use std::sync::Arc;
 
@@ -270,7 +271,8 @@ impl Authentication {
         }
     }
 
-    /// The cached token, or an anonymous one for the repository's known challenge. Both save a request without credentials.
+    /// The cached token, or an anonymous one for the repository's known challenge. Both save a
+    /// request without credentials.
     async fn first_token(
         &self,
         access: Access,
@@ -299,7 +301,8 @@ impl Authentication {
         token
     }
 
-    /// Answers with the credentials of `access`. If those fail, sets `rejection` and falls back to an anonymous token.
+    /// Answers with the credentials of `access`. If those fail, sets `rejection` and falls back to
+    /// an anonymous token.
     async fn answer(
         &self,
         challenge: &Challenge,

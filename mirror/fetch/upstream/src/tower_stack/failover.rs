@@ -1,7 +1,8 @@
 //! Tries the registry's caches (`mirrors`), then the registry, whose response is final.
 //!
-//! A cache that has failed a moment ago moves behind the registry. So does one that misses its short timeout. Both get the long
-//! timeout if the registry is unreachable. No endpoint is left out.
+//! A cache that has failed a moment ago moves behind the registry. So does one that misses its
+//! short timeout. Both get the long timeout if the registry is unreachable. No endpoint is left
+//! out.
 
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ pub(super) async fn send(
     if result.as_ref().is_ok_and(|it| it.status.is_success()) {
         let is_operators = matches!(request.account, RequestAccount::Node(Access::Configured));
         for (cache, fault) in refusals {
-            // A cache with a login may refuse anonymous requests, and one without may refuse what only the operator can read.
+            // A cache with a login may refuse anonymous requests, and one without may refuse what
+            // only the operator can read.
             if cache.has_login(&request.repository).await == is_operators {
                 cache.record_refusal(&request.repository, &fault, is_operators);
             }
@@ -60,7 +62,8 @@ pub(super) async fn send(
     result
 }
 
-/// A cache may lack content, deny access or have an old tag. That is an error, but does not count against the cache.
+/// A cache may lack content, deny access or have an old tag. That is an error, but does not count
+/// against the cache.
 async fn ask_cache(
     (cache, service): &(Arc<Endpoint>, RegistryService),
     request: RegistryRequest,

@@ -1,11 +1,14 @@
-//! Turns the refusals that are failures into errors, where the caller cannot judge them: for lists, downloads and tokens.
+//! Turns the refusals that are failures into errors, where the caller cannot judge them: for lists,
+//! downloads and tokens.
 //!
-//! Traefik and others answer 404 for every path while the registry behind them is down, and a registry never does so for `/v2/`.
-//! Most 404s are not worth a second request, so they are checked only after a probe has found that.
+//! Traefik and others answer 404 for every path while the registry behind them is down, and a
+//! registry never does so for `/v2/`. Most 404s are not worth a second request, so they are checked
+//! only after a probe has found that.
 //!
-//! Harbor answers 401 with an empty challenge for a deleted project, and for all projects while its database is down. A
-//! [probe](crate::health) tells which. Look-ups are checked here too: they cannot tell that 401 from a private repository's, and
-//! their withdrawal would outrank the records of nodes that are down at the moment.
+//! Harbor answers 401 with an empty challenge for a deleted project, and for all projects while its
+//! database is down. A [probe](crate::health) tells which. Look-ups are checked here too: they
+//! cannot tell that 401 from a private repository's, and their withdrawal would outrank the records
+//! of nodes that are down at the moment.
 
 use std::sync::Arc;
 
@@ -45,8 +48,9 @@ pub(super) async fn send(
     result
 }
 
-/// A held image stands in for a failed request for a name. So there the probe must meet what a failing database causes: refusals
-/// or silence. A mere rate limit does not bring back a deleted project.
+/// A held image stands in for a failed request for a name. So there the probe must meet what a
+/// failing database causes: refusals or silence. A mere rate limit does not bring back a deleted
+/// project.
 fn has_lost_database(health: RegistryHealth, is_unjudged: bool) -> bool {
     match health {
         RegistryHealth::Healthy => false,

@@ -1,7 +1,8 @@
 //! Follows the redirects of one request.
 //!
-//! Credentials and the client certificate go only to the registry's own scheme, host and port. After the first redirect
-//! to another host they are dropped for good. That host gets at most an anonymous token of its own.
+//! Credentials and the client certificate go only to the registry's own scheme, host and port.
+//! After the first redirect to another host they are dropped for good. That host gets at most an
+//! anonymous token of its own.
 
 use std::sync::Arc;
 

@@ -1,7 +1,9 @@
-//! Repeats a request after a transient failure. The pauses begin at 200 ms, unless `Retry-After` names a longer one.
+//! Repeats a request after a transient failure. The pauses begin at 200 ms, unless `Retry-After`
+//! names a longer one.
 //!
-//! A download waits out rate limits in its reader, which tells the other nodes why it waits. A request for a manifest is
-//! sent only as long as the client's [budget](crate::RequestBudget) admits it.
+//! A download waits out rate limits in its reader, which tells the other nodes why it waits. A
+//! request for a manifest is sent only as long as the client's [budget](crate::RequestBudget)
+//! admits it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,8 @@ use crate::tower_stack::{RegistryResult, RegistryService};
 
 /// Retries of a blob after a 429: they span about three seconds.
 const LIMITED_BLOB_RETRIES: usize = 4;
-/// The sum of the pauses for a manifest, a list or a token. A seed, a mirror and the client's own account may try in turn.
+/// The sum of the pauses for a manifest, a list or a token. A seed, a mirror and the client's own
+/// account may try in turn.
 const MAX_PAUSES: Duration = Duration::from_millis(1500);
 /// The same for the check of a client's access to a blob.
 const MAX_BLOB_PAUSES: Duration = Duration::from_secs(8);
@@ -102,7 +105,8 @@ pub(super) async fn send(
     result
 }
 
-/// Tells the budget how a request has ended. A challenge shows nothing, since a gateway may send it for a registry that fails.
+/// Tells the budget how a request has ended. A challenge shows nothing, since a gateway may send it
+/// for a registry that fails.
 fn record_attempt(endpoint: &Endpoint, request: &RegistryRequest, result: &RegistryResult) {
     let Some(mut attempts) = request.counted_at(endpoint).map(|it| it.attempts()) else {
         return;

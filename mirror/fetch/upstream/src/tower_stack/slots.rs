@@ -1,7 +1,9 @@
-//! Waits for a connection slot, and only then starts the registry's clock: time in this node's queue is not its silence.
+//! Waits for a connection slot, and only then starts the registry's clock: time in this node's
+//! queue is not its silence.
 //!
-//! A request that has had its time goes on until its timeout, or until another request needs its slot. So a silent repository
-//! cannot keep the others from being asked. A manifest has as long as a client waits for a held name.
+//! A request that has had its time goes on until its timeout, or until another request needs its
+//! slot. So a silent repository cannot keep the others from being asked. A manifest has as long as
+//! a client waits for a held name.
 
 use std::sync::Arc;
 use std::time::Duration;

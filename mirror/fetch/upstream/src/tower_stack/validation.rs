@@ -1,4 +1,5 @@
-//! Checks each response against its request, and falls back to the plainer request that container runtimes send.
+//! Checks each response against its request, and falls back to the plainer request that container
+//! runtimes send.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -37,8 +38,8 @@ pub(super) async fn send(
     }
 }
 
-/// Falls back to `GET` if `HEAD` fails or lacks headers. The registry's refusal is final, while some caches refuse `HEAD`
-/// for what they have not fetched yet.
+/// Falls back to `GET` if `HEAD` fails or lacks headers. The registry's refusal is final, while
+/// some caches refuse `HEAD` for what they have not fetched yet.
 async fn manifest(
     endpoint: &Endpoint,
     reference: &Reference,
@@ -116,7 +117,8 @@ async fn read_manifest(
     Ok(response)
 }
 
-/// Sends `HEAD`. For this node it then tries a `GET` of the first byte, and one of the whole blob, whose refusal has a reason.
+/// Sends `HEAD`. For this node it then tries a `GET` of the first byte, and one of the whole blob,
+/// whose refusal has a reason.
 async fn blob_size(request: RegistryRequest, next: RegistryService) -> RegistryResult {
     let head = next.send(request.clone()).await;
     if head
@@ -159,7 +161,8 @@ async fn blob_size(request: RegistryRequest, next: RegistryService) -> RegistryR
     Ok(response)
 }
 
-/// A whole blob is requested without `Range`, which every registry and cache accepts. So is one whose range is refused.
+/// A whole blob is requested without `Range`, which every registry and cache accepts. So is one
+/// whose range is refused.
 async fn blob(
     download: &BlobDownload,
     whole: RegistryRequest,

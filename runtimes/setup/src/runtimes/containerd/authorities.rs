@@ -1,11 +1,12 @@
-//! The certificate authorities that containerd's files name for each registry, for the mirror beside it. Client certificates and
-//! `skip_verify` are left out: what a mirror reads with them would reach nodes that have neither.
+//! The certificate authorities that containerd's files name for each registry, for the mirror
+//! beside it. Client certificates and `skip_verify` are left out: what a mirror reads with them
+//! would reach nodes that have neither.
 //!
 //! The list passes between two containers of a pod, and is never stored beyond it.
 //!
-//! These CAs count for the registry, its token service and its storage. On a host, the mirror's user must be able to read
-//! them. With the chart they must be in `certsDir` or below `/etc`, and those outside the sidecar's mounts are read only
-//! when the pod starts.
+//! These CAs count for the registry, its token service and its storage. On a host, the mirror's
+//! user must be able to read them. With the chart they must be in `certsDir` or below `/etc`, and
+//! those outside the sidecar's mounts are read only when the pod starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -24,7 +25,8 @@ use crate::host::HostRoot;
 use crate::host_list::{DEFAULT_DIRECTORY, HostList, own_host, url_of};
 use crate::trust_store::certificates_in;
 
-/// Where a mirror in a pod finds the list of `darner setup hosts-file --authorities`, which can read more of the node.
+/// Where a mirror in a pod finds the list of `darner setup hosts-file --authorities`, which can
+/// read more of the node.
 const LIST_OF_POD: &str = "/run/darner-node/authorities.json";
 /// A request to a registry reads the files again if they were last read longer ago.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -60,7 +62,8 @@ impl AuthorityList {
         )
     }
 
-    /// Those of the registry's directory for this host, or else those with which containerd would read the host as a registry.
+    /// Those of the registry's directory for this host, or else those with which containerd would
+    /// read the host as a registry.
     fn of(&self, registry: &str, endpoint: &Url) -> Option<String> {
         let wanted = Some(endpoint.origin().ascii_serialization());
         let other_host = (origin(own_host(registry)) != wanted).then(|| endpoint.authority());
@@ -117,7 +120,8 @@ pub(crate) fn authority_files<'a>(
         (!parsed.as_ref().is_some_and(HostList::has_tables)).then(|| directory.certificates());
     let files = parsed.iter().chain(&beside).flat_map(HostList::authorities);
     let found = files.map(|(url, file)| {
-        // In a pod the directory has a mount of its own, from which a link may lead to the node's other files.
+        // In a pod the directory has a mount of its own, from which a link may lead to the node's
+        // other files.
         let path = directory.path.join(file);
         let (host, path) = match std::fs::read_link(&path) {
             _ if file.is_absolute() => (node, path),

@@ -14,8 +14,8 @@ use crate::plan::{FilePlan, HostView, PlanError};
 /// The plugins with `registry` settings, in containerd 1.x and 2.x.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
-/// Checks that with `plan` containerd reads hosts.toml files in `directory`, that it discards unpacked
-/// layers if it is to, and that no other setting changes.
+/// Checks that with `plan` containerd reads hosts.toml files in `directory`, that it discards
+/// unpacked layers if it is to, and that no other setting changes.
 pub(super) fn check(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,

@@ -1,7 +1,9 @@
-//! Finds and reads the directories in which containerd looks for a registry's hosts and certificates.
+//! Finds and reads the directories in which containerd looks for a registry's hosts and
+//! certificates.
 //!
-//! containerd goes through the directories of `config_path` in order. In each it looks for `HOST_PORT_`, `HOST:PORT` and
-//! `_default`. The first that exists applies alone, even if it is empty.
+//! containerd goes through the directories of `config_path` in order. In each it looks for
+//! `HOST_PORT_`, `HOST:PORT` and `_default`. The first that exists applies alone, even if it is
+//! empty.
 
 use std::path::PathBuf;
 

@@ -1,19 +1,23 @@
 //! Plans containerd's hosts.toml files, for `darner setup` and for a mirror's pod. Only reads.
 //!
-//! The mirror comes first, and all else stays: the hosts that are asked, their order, and what is trusted. A new file hides
-//! what applied to its registries before, so it repeats that. Where the mirror would go around a host, it is left out.
+//! The mirror comes first, and all else stays: the hosts that are asked, their order, and what is
+//! trusted. A new file hides what applied to its registries before, so it repeats that. Where the
+//! mirror would go around a host, it is left out.
 //!
-//! Held tags need a registry's own directory, with its hosts between the mirror's two entries. Such a directory is made only where
-//! the registry has none, and only while darner puts the mirror into `_default`.
+//! Held tags need a registry's own directory, with its hosts between the mirror's two entries. Such
+//! a directory is made only where the registry has none, and only while darner puts the mirror into
+//! `_default`.
 //!
-//! A registry with a login in containerd's settings gets a directory of its own, with the entry [`DIGESTS`].
+//! A registry with a login in containerd's settings gets a directory of its own, with the entry
+//! [`DIGESTS`].
 //!
-//! A `hosts.toml` is not adopted if it has headers or a host with only one of `pull` and `resolve`, or if it is in
-//! `_default` and names other hosts. containerd 1.x ignores a file without a `[host]` table, so adoption puts its `server`
-//! and `ca` into effect. Such a file is not adopted with `skip_verify`, or beside certificates that it does not name.
+//! A `hosts.toml` is not adopted if it has headers or a host with only one of `pull` and `resolve`,
+//! or if it is in `_default` and names other hosts. containerd 1.x ignores a file without a
+//! `[host]` table, so adoption puts its `server` and `ca` into effect. Such a file is not adopted
+//! with `skip_verify`, or beside certificates that it does not name.
 //!
-//! `_default` would hide a later directory of `config_path`, so a pod repeats those entries in the first one. If they have
-//! headers or lie outside `/etc`, it writes no `_default`.
+//! `_default` would hide a later directory of `config_path`, so a pod repeats those entries in the
+//! first one. If they have headers or lie outside `/etc`, it writes no `_default`.
 
 use std::path::Path;
 
@@ -76,7 +80,8 @@ impl HostFilePlanner<'_> {
         self.plan_repeating(&in_effect(later))
     }
 
-    /// `hidden` are the registries' directories that the runtime would use without the written directory.
+    /// `hidden` are the registries' directories that the runtime would use without the written
+    /// directory.
     pub(super) fn plan_repeating(&self, hidden: &[RegistryDirectory]) -> HostFilePlan {
         let root = HostsRoot::new(self.view.host, self.hosts_dir);
         let theirs = in_effect([foreign(self.view, self.hosts_dir), hidden.to_vec()]);
@@ -127,8 +132,9 @@ impl HostFilePlanner<'_> {
         plan
     }
 
-    /// The file of a registry that would otherwise use `_default`, whose settings are in `default`. `None` if a link or a file
-    /// has the directory's name, or if those settings cannot be repeated.
+    /// The file of a registry that would otherwise use `_default`, whose settings are in `default`.
+    /// `None` if a link or a file has the directory's name, or if those settings cannot be
+    /// repeated.
     fn cover(
         &self,
         place: &RegistryDirectory,
@@ -195,7 +201,8 @@ impl HostFilePlanner<'_> {
         ))
     }
 
-    /// The edit for a directory that darner did not create. It changes nothing in a file that names the mirror already.
+    /// The edit for a directory that darner did not create. It changes nothing in a file that names
+    /// the mirror already.
     fn in_place(&self, place: &RegistryDirectory) -> Result<Edit, Obstacle> {
         let SetupOptions {
             mirror,
@@ -217,7 +224,8 @@ impl HostFilePlanner<'_> {
         let entry = self.view.journal.files.get(&place.file());
         let Some(text) = self.view.base_text(&place.file()).map_err(unusable)? else {
             let is_empty = beside == HostList::default();
-            // Certificates that are put beside darner's file are carried into it. A pod keeps no journal.
+            // Certificates that are put beside darner's file are carried into it. A pod keeps no
+            // journal.
             let written = self.view.host.text(place.file());
             let was_ours = entry.is_some() || written.is_some_and(|it| it.starts_with(OURS));
             return if self.is_wanted(place) || (!is_empty && (was_ours || may_adopt(""))) {
@@ -244,7 +252,8 @@ impl HostFilePlanner<'_> {
         Ok(Edit::Hosts(added))
     }
 
-    /// A file for `place` that repeats `source`. If the mirror cannot come first in it, `plan` gets the reason.
+    /// A file for `place` that repeats `source`. If the mirror cannot come first in it, `plan` gets
+    /// the reason.
     fn copy(
         &self,
         source: &RegistryDirectory,

@@ -1,11 +1,12 @@
 //! Gives nerdctl its own directory of hosts.toml files.
 //!
-//! By default nerdctl reads the kubelet's files, at which the mirror resolves every tag with the client's credentials. But nerdctl
-//! sends a mirror none, and would get a virtual repository's public image. Its own files leave those tags to it. They are written
-//! even before it is installed, since operators add it to a host at any time.
+//! By default nerdctl reads the kubelet's files, at which the mirror resolves every tag with the
+//! client's credentials. But nerdctl sends a mirror none, and would get a virtual repository's
+//! public image. Its own files leave those tags to it. They are written even before it is
+//! installed, since operators add it to a host at any time.
 //!
-//! The new directory hides those that nerdctl has read so far, so it repeats the operator's files in them. `darner doctor` reports
-//! a copy that is out of date.
+//! The new directory hides those that nerdctl has read so far, so it repeats the operator's files
+//! in them. `darner doctor` reports a copy that is out of date.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,8 @@ pub(crate) const ROOT: &str = "/etc/nerdctl";
 pub(super) const CONFIG: &str = "/etc/nerdctl/nerdctl.toml";
 const DIRECTORY: &str = "/etc/nerdctl/darner-certs.d";
 
-/// The files that keep nerdctl from the kubelet's directory `kubelets`; none if it does not read that.
+/// The files that keep nerdctl from the kubelet's directory `kubelets`; none if it does not read
+/// that.
 ///
 /// # Errors
 /// A warning for the user, if nerdctl has to go on reading it.
@@ -45,7 +47,8 @@ pub(super) fn targets(
     if earlier.iter().all(|it| real(it) != real(kubelets)) {
         return Ok(Vec::new());
     }
-    // `_default` serves the other registries. As for Docker, a held tag could replace a newer image that the mirror cannot see.
+    // `_default` serves the other registries. As for Docker, a held tag could replace a newer image
+    // that the mirror cannot see.
     let mut covered = options.names(KNOWN.iter().map(|(name, _)| *name));
     covered.retain(|name| {
         options.held_tags || options.same_for_all.iter().any(|it| it.as_str() == *name)

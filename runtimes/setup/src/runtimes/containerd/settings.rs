@@ -2,9 +2,9 @@
 //! merge them differently, and the settings of plugins have moved between versions of the file
 //! format.
 //!
-//! A file without `version` has no effect. Of imported files, 1.x uses the last section of a plugin, and 2.x merges keys.
-//! Up to 2.1, `config_path` has no default. From 2.2 the default is two directories, which the transfer service misreads as
-//! one path.
+//! A file without `version` has no effect. Of imported files, 1.x uses the last section of a
+//! plugin, and 2.x merges keys. Up to 2.1, `config_path` has no default. From 2.2 the default is
+//! two directories, which the transfer service misreads as one path.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -107,7 +107,8 @@ impl ContainerdKey<'_> {
 enum MergeRules {
     /// 1.x: a plugin's section replaces the one in earlier files.
     Replace,
-    /// 2.0 to 2.2: all files are merged key by key. The result is converted if the last file has version 2.
+    /// 2.0 to 2.2: all files are merged key by key. The result is converted if the last file has
+    /// version 2.
     MergeFirst,
     /// 2.3 and later: each file is converted, then they are merged.
     ConvertFirst,
@@ -353,8 +354,8 @@ impl ContainerdSettings {
         lists.max_by_key(Vec::len).unwrap_or_default()
     }
 
-    /// Whether containerd reads every directory of a list. Its transfer service does not. From 2.1 it pulls with that service,
-    /// unless a setting needs the older code.
+    /// Whether containerd reads every directory of a list. Its transfer service does not. From 2.1
+    /// it pulls with that service, unless a setting needs the older code.
     pub(super) fn reads_lists(&self, version: Option<&ProgramVersion>) -> bool {
         version.is_some_and(|version| !version.is_at_least(2, 1))
             || self.rules.iter().all(|rules| self.pulls_itself(*rules))
@@ -397,7 +398,8 @@ impl ContainerdSettings {
         })
     }
 
-    /// The hosts for which any file has a login. A pod's copy of the files has these tables without their values.
+    /// The hosts for which any file has a login. A pod's copy of the files has these tables without
+    /// their values.
     pub(super) fn logins(&self) -> Vec<RegistryName> {
         let mut hosts = Vec::new();
         for plugins in self.files.iter().map(ConfigFile::plugins) {
@@ -434,7 +436,8 @@ impl ContainerdSettings {
         paths.filter(|path| !path.is_empty()).last()
     }
 
-    /// `max_concurrent_downloads` for the CRI's pulls in containerd 2.1 and later; `usize::MAX` if there is no limit.
+    /// `max_concurrent_downloads` for the CRI's pulls in containerd 2.1 and later; `usize::MAX` if
+    /// there is no limit.
     pub(crate) fn download_slots(&self) -> usize {
         let slots_in = |section: &Table| {
             let slots = section.get(DOWNLOAD_SLOTS)?.as_integer()?;
@@ -454,7 +457,8 @@ impl ContainerdSettings {
         };
         let of_cri = of_plugins(&[BARE, CRI, IMAGES]).unwrap_or(DEFAULT_DOWNLOAD_SLOTS);
         let of_transfer = of_plugins(&[TRANSFER]).unwrap_or(DEFAULT_DOWNLOAD_SLOTS);
-        // Releases differ in which keys of older formats they convert, so such a key may select the CRI's own code.
+        // Releases differ in which keys of older formats they convert, so such a key may select the
+        // CRI's own code.
         let has_old_keys = self.files.iter().any(|file| {
             [BARE, CRI]
                 .iter()
@@ -523,8 +527,8 @@ impl ContainerdSettings {
     }
 }
 
-/// A config file with only its tables, switches and numbers, and the texts that a mirror's pod reads. Any other text may be a
-/// credential. `None` if it is not TOML.
+/// A config file with only its tables, switches and numbers, and the texts that a mirror's pod
+/// reads. Any other text may be a credential. `None` if it is not TOML.
 pub(crate) fn redacted_config(text: &str) -> Option<String> {
     fn redact(name: &str, table: &mut Table) {
         table.retain(|key, value| match value {

@@ -198,8 +198,8 @@ impl RegistryTables {
             .all(|order| self.in_force(order, registry, None).is_some_and(&predicate))
     }
 
-    /// The table that applies to a registry for programs that read these files, with `new` as the first
-    /// of [`FILE`].
+    /// The table that applies to a registry for programs that read these files, with `new` as the
+    /// first of [`FILE`].
     fn in_force<'a>(
         &'a self,
         order: &[PathBuf],

@@ -1,5 +1,5 @@
-//! `registries.d` of containers/image, which says where signatures are looked up. That depends on the address that an image
-//! came from, so the mirror needs entries of its own.
+//! `registries.d` of containers/image, which says where signatures are looked up. That depends on
+//! the address that an image came from, so the mirror needs entries of its own.
 
 use std::path::{Path, PathBuf};
 
@@ -41,8 +41,8 @@ impl SignatureLookups {
         }
     }
 
-    /// Whether an entry for the mirror's `location` makes all programs find the registry's signatures. A second entry for one
-    /// location would fail every pull.
+    /// Whether an entry for the mirror's `location` makes all programs find the registry's
+    /// signatures. A second entry for one location would fail every pull.
     pub(super) fn can_add(&self, registry: &str, location: &str) -> bool {
         let conflicts = |lines: &Vec<String>| {
             let names = |name: &str| lines.iter().any(|line| line.contains(name));

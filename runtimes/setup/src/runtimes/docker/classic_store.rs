@@ -1,7 +1,8 @@
 //! Chooses the URL at which Docker's classic image store can verify the mirror.
 //!
-//! That store accepts any certificate from a mirror in 127.0.0.0/8, and sends it the Docker Hub password. So while the mirror is
-//! stopped, any program on its port could supply images. Linux connects `0.0.0.0` to the same port, and there Docker verifies.
+//! That store accepts any certificate from a mirror in 127.0.0.0/8, and sends it the Docker Hub
+//! password. So while the mirror is stopped, any program on its port could supply images. Linux
+//! connects `0.0.0.0` to the same port, and there Docker verifies.
 
 use darner_service_identity::local::permits_unspecified_address;
 

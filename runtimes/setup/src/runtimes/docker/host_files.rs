@@ -1,5 +1,5 @@
-//! Docker's hosts.toml files: after the mirror's first entry, they name all hosts that Docker would use for the
-//! registry without the file. The second entry follows only with `--held-tags`.
+//! Docker's hosts.toml files: after the mirror's first entry, they name all hosts that Docker would
+//! use for the registry without the file. The second entry follows only with `--held-tags`.
 
 use std::path::{Path, PathBuf};
 

@@ -7,7 +7,8 @@ use super::{DAEMON, FILE, image_store};
 use crate::edit::json;
 use crate::host::HostRoot;
 
-/// `max-concurrent-downloads`, if it is set; `usize::MAX` for no limit. From Docker 29.7 all pulls share these slots.
+/// `max-concurrent-downloads`, if it is set; `usize::MAX` for no limit. From Docker 29.7 all pulls
+/// share these slots.
 ///
 /// # Errors
 /// Docker unpacks with another snapshotter, or its settings are invalid.

@@ -1,4 +1,5 @@
-//! Liveness: once faults stop, every node gets all pieces that are held or readable, and no state is left behind.
+//! Liveness: once faults stop, every node gets all pieces that are held or readable, and no state
+//! is left behind.
 
 use super::*;
 
@@ -6,8 +7,8 @@ use super::*;
 const ROUND: Duration = TICK;
 const PIECES_PER_ROUND: usize = 12;
 const ROUNDS_PER_HEARTBEAT: u32 = 10;
-/// The deadline for a run. The longest waits are lease expiry (four seconds) and backoff between readers (four seconds,
-/// four times).
+/// The deadline for a run. The longest waits are lease expiry (four seconds) and backoff between
+/// readers (four seconds, four times).
 const RUN_DEADLINE: Duration = Duration::from_secs(60);
 /// Long enough for the cached "no source" and finished searches to expire.
 const CACHE_EXPIRY: Duration = Duration::from_secs(3);

@@ -1,7 +1,8 @@
 //! Corrects the library's signatures for Azure. The library still chooses the key.
 //!
 //! - It signs URL-encoded names, so Azure would refuse names with spaces or non-ASCII letters.
-//! - Its signatures and delegation keys start now, so Azure would refuse them while its clock is behind this machine's.
+//! - Its signatures and delegation keys start now, so Azure would refuse them while its clock is
+//!   behind this machine's.
 //! - It signs only for the live blob, not for a version or snapshot.
 
 use std::borrow::Cow;
@@ -98,8 +99,8 @@ impl HmacContext for Signature {
     }
 }
 
-/// Corrects the string to sign. Request signatures have a number or nothing in the line of the name, and stay
-/// unchanged.
+/// Corrects the string to sign. Request signatures have a number or nothing in the line of the
+/// name, and stay unchanged.
 fn corrected<'a>(text: &'a str, version: Option<&'a ObjectVersion>) -> Cow<'a, str> {
     let mut lines: Vec<_> = text.split('\n').map(Cow::Borrowed).collect();
     match lines.get_mut(NAME) {

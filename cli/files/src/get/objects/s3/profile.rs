@@ -1,7 +1,8 @@
-//! Combines `--profile`, the environment and the two files of AWS, in the order of the AWS CLI. Pure.
+//! Combines `--profile`, the environment and the two files of AWS, in the order of the AWS CLI.
+//! Pure.
 //!
-//! A profile may have keys, `credential_process`, `web_identity_token_file`, `region` and `endpoint_url`. Single sign-on
-//! and other roles need version 2 of the AWS CLI.
+//! A profile may have keys, `credential_process`, `web_identity_token_file`, `region` and
+//! `endpoint_url`. Single sign-on and other roles need version 2 of the AWS CLI.
 
 use std::collections::BTreeMap;
 
@@ -124,7 +125,8 @@ fn add_defaults(options: &mut AwsEntries, profile: &AwsEntries, config: &str) {
     }
 }
 
-/// The entries of a section; `None` if there is no such section. Nested entries are named like `s3.endpoint_url`.
+/// The entries of a section; `None` if there is no such section. Nested entries are named like
+/// `s3.endpoint_url`.
 fn section(text: &str, name: &str) -> Option<AwsEntries> {
     let title = |line: &str| {
         let (title, _) = line.trim_start().strip_prefix('[')?.split_once(']')?;

@@ -21,7 +21,8 @@ fn image() -> Arc<SimulatedImage> {
     SimulatedImage::new("image", &[layer(1, 2048)])
 }
 
-/// One client repeats one request. The registry has answered the node once, and has then deleted the image.
+/// One client repeats one request. The registry has answered the node once, and has then deleted
+/// the image.
 struct MadeUpHistory {
     judge: PullJudge,
     state: RegistryState,

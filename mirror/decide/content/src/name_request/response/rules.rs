@@ -15,7 +15,8 @@ pub(super) enum RefusalDoubt {
     Never,
 }
 
-/// What follows from the anonymous look-up, after the registry has refused the client's own request.
+/// What follows from the anonymous look-up, after the registry has refused the client's own
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterRefusal {
     PassOn,
@@ -23,7 +24,8 @@ pub(super) enum AfterRefusal {
     ServeAnonymousAnswer,
 }
 
-/// How content is served that the registry has granted to the client's own request, and that is not known as public.
+/// How content is served that the registry has granted to the client's own request, and that is not
+/// known as public.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WithoutPublicCopy {
     Private {
@@ -55,7 +57,8 @@ impl RequestFacts {
         }
     }
 
-    /// Whether granted content is worth an anonymous look-up. `was_linked` says that this node knew it as private.
+    /// Whether granted content is worth an anonymous look-up. `was_linked` says that this node knew
+    /// it as private.
     pub(super) fn grant_may_be_public(&self, was_linked: bool) -> bool {
         let is_private = self.is_known_private || was_linked;
         self.resolves_name && (self.has_public_record || !self.has_account() || !is_private)
@@ -77,7 +80,8 @@ impl RequestFacts {
     /// For a repository that `open_in_outage` does not list.
     pub(super) fn doubt_of(&self, refusal: &UpstreamRefusal, is_tag: bool) -> RefusalDoubt {
         match refusal.status {
-            // Clients ask for missing digests, and the probe's delay must not show which of them this node knows.
+            // Clients ask for missing digests, and the probe's delay must not show which of them
+            // this node knows.
             _ if refusal.is_not_found() && !is_tag => RefusalDoubt::Always,
             // A runtime without credentials meets a demand for a password at each pull.
             StatusCode::UNAUTHORIZED if self.view == ClientView::BeforeChallenge => {
@@ -90,7 +94,8 @@ impl RequestFacts {
         }
     }
 
-    /// `may_be_kept` says that `keep_removed` applies, and `withdraws` that the refusal is about the name and not the client.
+    /// `may_be_kept` says that `keep_removed` applies, and `withdraws` that the refusal is about
+    /// the name and not the client.
     pub(super) fn after_refusal(
         &self,
         anonymous: &LookupAnswer,

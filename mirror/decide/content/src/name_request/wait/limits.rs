@@ -60,7 +60,8 @@ impl WaitFacts {
         }
     }
 
-    /// A challenge, a token and a manifest can outlast the wait together, at a registry that `has_responded_late` to each.
+    /// A challenge, a token and a manifest can outlast the wait together, at a registry that
+    /// `has_responded_late` to each.
     pub(super) fn outcome(self, waited: Duration, has_responded_late: bool) -> WaitOutcome {
         if has_responded_late && self.is_tag && !self.is_model {
             WaitOutcome::OnlySlow

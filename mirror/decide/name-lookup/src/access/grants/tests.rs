@@ -1,5 +1,5 @@
-//! Compares the grants with a separately written model: [`Grants`] stores current grants, while the model keeps the whole
-//! history and searches it.
+//! Compares the grants with a separately written model: [`Grants`] stores current grants, while the
+//! model keeps the whole history and searches it.
 
 use proptest::prelude::*;
 

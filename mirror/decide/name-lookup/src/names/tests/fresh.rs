@@ -4,7 +4,8 @@ use darner_mock::MockResponse;
 
 use super::*;
 
-/// A registry that decides a response when the request arrives, and sends the one to a `HEAD` later.
+/// A registry that decides a response when the request arrives, and sends the one to a `HEAD`
+/// later.
 fn slow_registry(after: Duration) -> MockRegistry {
     MockRegistry::with_quirk(move |request, normal| {
         if request.is_head() {

@@ -23,7 +23,8 @@ async fn a_missing_tag_is_coalesced_and_is_there_when_it_is_pushed() {
     for reply in futures_util::future::join_all(crowd).await {
         assert_eq!(reply, ResolveReply::NotFound);
     }
-    // The first look-up, and the one for all that arrived meanwhile. The node checks the owner's verdict.
+    // The first look-up, and the one for all that arrived meanwhile. The node checks the owner's
+    // verdict.
     assert!(
         (2..=5).contains(&fake.asked("HEAD ")),
         "{}",

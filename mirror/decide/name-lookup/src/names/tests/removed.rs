@@ -125,7 +125,8 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
             assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
         }
     }
-    // One request for each target, and a `GET` for the blob that `HEAD` does not find. The refusal of a held name is repeated.
+    // One request for each target, and a `GET` for the blob that `HEAD` does not find. The refusal
+    // of a held name is repeated.
     assert_eq!(fake.asked("/v2/a/") - before, 2 * 4);
 }
 

@@ -205,7 +205,8 @@ async fn an_image_from_before_the_install_costs_a_get_unless_a_public_registry_h
 
 #[tokio::test]
 async fn a_tag_from_the_runtime_blocks_an_older_image_until_the_registry_confirms_it() {
-    // Whether the mirror has served the image, whether the registry has it under the tag, and what is then chosen.
+    // Whether the mirror has served the image, whether the registry has it under the tag, and what
+    // is then chosen.
     for (is_served, is_current, is_chosen) in [
         (false, true, Ok(true)),
         (false, false, Err(TagGap::Superseded)),

@@ -62,7 +62,8 @@ async fn serve(identity: ProcessIdentity, tcp: TcpStream, protocol: Protocol) {
     };
 }
 
-/// Opens ten streams at once and cancels them, three times. Returns their version, and the connections that were made.
+/// Opens ten streams at once and cancels them, three times. Returns their version, and the
+/// connections that were made.
 async fn stream_from_a_peer_with(protocol: Protocol) -> (Version, usize) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,5 +1,5 @@
-//! Gets the pieces that clients wait for ahead of the others: requests urgent ones by themselves, and tells parents that
-//! are still downloading which pieces no parent has yet.
+//! Gets the pieces that clients wait for ahead of the others: requests urgent ones by themselves,
+//! and tells parents that are still downloading which pieces no parent has yet.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -36,7 +36,8 @@ impl ToldDemand {
 }
 
 impl PeerExchange {
-    /// Requests the urgent pieces, beyond the limits on other requests. The `leased` ones come from upstream.
+    /// Requests the urgent pieces, beyond the limits on other requests. The `leased` ones come from
+    /// upstream.
     pub(in super::super) fn request_urgent(
         &mut self,
         core: &mut DownloadCore,
@@ -44,7 +45,8 @@ impl PeerExchange {
     ) {
         let mut open = without(core.demand.urgent(), leased);
         open.intersect(self.expected.known());
-        // Any other queued request leaves the choice to the parent, which may pass these pieces over.
+        // Any other queued request leaves the choice to the parent, which may pass these pieces
+        // over.
         let sure = self.requests.values().filter(|request| {
             request.priority == Priority::Urgent || request.stage == ParentRequestStage::Receiving
         });
@@ -76,7 +78,8 @@ impl PeerExchange {
         now >= link.busy_until && !link.is_dropped() && urgent.count() < PER_PARENT as usize
     }
 
-    /// Tells parents of the awaited pieces that none of them has. They pass that on until it reaches the lease holder.
+    /// Tells parents of the awaited pieces that none of them has. They pass that on until it
+    /// reaches the lease holder.
     pub(in super::super) fn tell_parents(
         &mut self,
         core: &mut DownloadCore,

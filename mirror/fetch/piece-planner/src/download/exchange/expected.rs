@@ -1,12 +1,13 @@
 //! The expected hashes of missing pieces: trusted ones where available, otherwise untrusted ones.
 //!
-//! A hash is trusted if a trusted host has signed it, or if its parent has proved the key of a private blob. A download
-//! falls back to other hashes when only untrusted peers have had pieces for 1.5 s. For content of up to 4 MiB it waits
-//! 0.1 s, once all parents have announced pieces. It does not wait if the scheduler says that only mirrors hold the
-//! blob, and none of them has trusted hashes.
+//! A hash is trusted if a trusted host has signed it, or if its parent has proved the key of a
+//! private blob. A download falls back to other hashes when only untrusted peers have had pieces
+//! for 1.5 s. For content of up to 4 MiB it waits 0.1 s, once all parents have announced pieces. It
+//! does not wait if the scheduler says that only mirrors hold the blob, and none of them has
+//! trusted hashes.
 //!
-//! With untrusted hashes, no client gets a byte before the whole digest matches. No peer is reported for a mismatch,
-//! and no piece survives a restart.
+//! With untrusted hashes, no client gets a byte before the whole digest matches. No peer is
+//! reported for a mismatch, and no piece survives a restart.
 
 use std::sync::Arc;
 

@@ -1,12 +1,15 @@
-//! Keeps the windows of one rollout together. Neighbours are each other's parents, so each knows the others' positions.
+//! Keeps the windows of one rollout together. Neighbours are each other's parents, so each knows
+//! the others' positions.
 //!
-//! A window keeps the pieces that a neighbour still needs, since a node that falls behind all windows costs another copy from
-//! upstream. That can hold up the window's own client. The time is booked to the neighbours that are in the way, and half of
-//! all other time is credited. A neighbour with a balance of one second is left behind. So a slow client costs the others
-//! one second, or slows them by a third at most.
+//! A window keeps the pieces that a neighbour still needs, since a node that falls behind all
+//! windows costs another copy from upstream. That can hold up the window's own client. The time is
+//! booked to the neighbours that are in the way, and half of all other time is credited. A
+//! neighbour with a balance of one second is left behind. So a slow client costs the others one
+//! second, or slows them by a third at most.
 //!
-//! If most neighbours are in the way although their clients keep up, this node's uplink is the likely cause. Leaving them
-//! behind would only repeat that at the next reader, so such time counts less.
+//! If most neighbours are in the way although their clients keep up, this node's uplink is the
+//! likely cause. Leaving them behind would only repeat that at the next reader, so such time counts
+//! less.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -70,7 +73,8 @@ impl PeerExchange {
         }
     }
 
-    /// Whether the parent has dropped a piece that this node still lacks. Its progress then promises nothing.
+    /// Whether the parent has dropped a piece that this node still lacks. Its progress then
+    /// promises nothing.
     pub(in super::super) fn is_ahead(&self, core: &DownloadCore, parent: &HostId) -> bool {
         self.links
             .get(parent)
@@ -89,7 +93,8 @@ impl PeerExchange {
             .unwrap_or(u32::MAX)
     }
 
-    /// `in_the_way` begins with the window's first piece, and is empty unless the client waits for pieces to be dropped.
+    /// `in_the_way` begins with the window's first piece, and is empty unless the client waits for
+    /// pieces to be dropped.
     pub(in super::super) fn book_delay(
         &mut self,
         in_the_way: Range<u32>,
@@ -122,7 +127,8 @@ impl PeerExchange {
         }
     }
 
-    /// The next piece that the node needs, if no parent offers it and windows may be the cause. The node has needed it for `waited`.
+    /// The next piece that the node needs, if no parent offers it and windows may be the cause. The
+    /// node has needed it for `waited`.
     pub(in super::super) fn stuck_at(&self, core: &DownloadCore, waited: Duration) -> Option<u32> {
         let links = || self.links.values().filter(|link| link.is_connected());
         if core.window.is_none() && !links().any(ParentLink::is_window) {

@@ -1,7 +1,8 @@
 //! Chooses the one holder that computes piece hashes, if no parent has any to use.
 //!
-//! A runtime's layer from before Darner's installation has no piece hashes, and computing them reads all of it. So a holder does
-//! that only on request, and all receivers ask the same one. The other holders send pieces all the same.
+//! A runtime's layer from before Darner's installation has no piece hashes, and computing them
+//! reads all of it. So a holder does that only on request, and all receivers ask the same one. The
+//! other holders send pieces all the same.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! Keeps slow parents out of a [window](super::super::window).
 //!
-//! A download into a file gains from every parent, however slow. In a window, one late piece holds up all other parents. So a
-//! parent that *lags* behind the fastest is asked only for pieces that no other can send, and later gets another trial.
-//! The other parents take turns.
+//! A download into a file gains from every parent, however slow. In a window, one late piece holds
+//! up all other parents. So a parent that *lags* behind the fastest is asked only for pieces that
+//! no other can send, and later gets another trial. The other parents take turns.
 //!
-//! A *partner* is a parent that fetches the same pieces at the same time. A window with partners requests pieces out of
-//! order, so that they have different ones to exchange.
+//! A *partner* is a parent that fetches the same pieces at the same time. A window with partners
+//! requests pieces out of order, so that they have different ones to exchange.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ use super::{DownloadAction, DownloadCore, ParentRequestStage, PeerExchange};
 /// Shorter times for a piece say more about the two processes' threads than about the link.
 const MIN_LAGGING_TIME: Duration = Duration::from_millis(5);
 const MIN_TIME_TO_HEDGE: Duration = Duration::from_millis(50);
-/// A parent's next trial comes after this many times the time of its last piece, so trials cost a few percent at most.
+/// A parent's next trial comes after this many times the time of its last piece, so trials cost a
+/// few percent at most.
 const TRIAL_AFTER: u32 = 50;
 
 /// How long a parent took for each piece of its last request, the time in its queue included.
@@ -49,12 +50,14 @@ impl PeerExchange {
         })
     }
 
-    /// Whether the node takes pieces strictly in order. Nodes that download together must fetch different ones to exchange any.
+    /// Whether the node takes pieces strictly in order. Nodes that download together must fetch
+    /// different ones to exchange any.
     pub(super) fn is_in_order(&self, core: &DownloadCore) -> bool {
         core.window.is_some() && !self.has_partners
     }
 
-    /// On a fast link a window has pieces for a tenth of a second, so a request is late much sooner than otherwise.
+    /// On a fast link a window has pieces for a tenth of a second, so a request is late much sooner
+    /// than otherwise.
     pub(super) fn late_after_in_window(&self, stage: ParentRequestStage) -> Option<Duration> {
         let piece_time = self.piece_time.filter(|_| self.has_partners)?;
         Some(match stage {
@@ -87,7 +90,8 @@ impl PeerExchange {
         })
     }
 
-    /// A seed signs what it reads upstream at once. What it fetches with untrusted hashes, it signs after the last byte.
+    /// A seed signs what it reads upstream at once. What it fetches with untrusted hashes, it signs
+    /// after the last byte.
     pub(in super::super) fn follows_downloading_seed(&self, waits_for_last_byte: bool) -> bool {
         self.links.values().any(|link| {
             link.stream == ParentStreamState::Open
@@ -115,13 +119,15 @@ impl PeerExchange {
         }
     }
 
-    /// Closes the stream of a parent that has no source itself. It is opened again like one that broke.
+    /// Closes the stream of a parent that has no source itself. It is opened again like one that
+    /// broke.
     pub(in super::super) fn leave_parent(&mut self, core: &mut DownloadCore, parent: &HostId) {
         core.out.push(DownloadAction::Unsubscribe(parent.clone()));
         self.link_closed(core, parent, Some(FailureKind::NotHeld));
     }
 
-    /// Sorts the parents that can be asked now, and removes those that lag unless only they have pieces that are not `taken`.
+    /// Sorts the parents that can be asked now, and removes those that lag unless only they have
+    /// pieces that are not `taken`.
     pub(super) fn choose_for_window(
         &self,
         core: &DownloadCore,
@@ -140,7 +146,8 @@ impl PeerExchange {
             links.retain(|link| !self.lags(core.now, link));
         }
         if self.has_partners {
-            // A second request would wait at the busiest parents for pieces that partners will have sooner.
+            // A second request would wait at the busiest parents for pieces that partners will have
+            // sooner.
             return links.retain(|link| link.in_flight == 0 || !link.is_source && !link.is_holder);
         }
         links.sort_by_key(|link| {
@@ -149,7 +156,8 @@ impl PeerExchange {
         });
     }
 
-    /// A piece is hedged only once, so it waits for a parent that keeps up, if one is about to be idle.
+    /// A piece is hedged only once, so it waits for a parent that keeps up, if one is about to be
+    /// idle.
     pub(super) fn choose_for_late_pieces(&self, now: Duration, idle: &mut Vec<&ParentLink>) {
         let stages = [ParentRequestStage::Queued, ParentRequestStage::Receiving];
         let late: Vec<_> = stages
@@ -171,7 +179,8 @@ impl PeerExchange {
         idle.sort_by_key(|link| (!keeps_up(link), self.lags(now, link)));
     }
 
-    /// The first of the `useful` pieces: one as a trial, and a `step` of the window for a parent that has kept up.
+    /// The first of the `useful` pieces: one as a trial, and a `step` of the window for a parent
+    /// that has kept up.
     pub(super) fn first_pieces(
         &self,
         link: &ParentLink,

@@ -21,8 +21,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const MAX_STRIKES: u32 = 4;
 /// A dropped parent is retried after this long, because it may have restarted.
 const DROPPED_FOR: Duration = Duration::from_secs(5);
-/// The backoff for a busy parent that names no delay: about the transfer time of one run. It doubles while the parent
-/// stays busy.
+/// The backoff for a busy parent that names no delay: about the transfer time of one run. It
+/// doubles while the parent stays busy.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// The longest backoff, whatever delay the parent names.
 const MAX_BUSY_BACKOFF: Duration = Duration::from_millis(500);
@@ -32,7 +32,8 @@ pub(super) struct ParentLink {
     pub(super) host: Arc<Host>,
     /// Its position in the scheduler's list.
     pub(super) order: usize,
-    /// Whether pieces enter the swarm there: it is a seed, or has signed hashes itself, as a mirror with a lease does.
+    /// Whether pieces enter the swarm there: it is a seed, or has signed hashes itself, as a mirror
+    /// with a lease does.
     pub(super) is_source: bool,
     /// Whether the scheduler lists it with the whole content.
     pub(super) is_holder: bool,
@@ -145,8 +146,9 @@ impl ParentLink {
         self.in_flight < self.max_in_flight && now >= self.busy_until && !self.is_dropped()
     }
 
-    /// The sort key for choosing a parent, lowest first. With equal requests in flight, the shorter queue time wins, in
-    /// steps of about one run. So a slow parent gets no more requests than it can serve.
+    /// The sort key for choosing a parent, lowest first. With equal requests in flight, the shorter
+    /// queue time wins, in steps of about one run. So a slow parent gets no more requests than it
+    /// can serve.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         let queue_time = self.queue_time.as_nanos() as u64 / BUSY_PAUSE.as_nanos() as u64;
         (
@@ -234,8 +236,8 @@ impl ParentLink {
         }
     }
 
-    /// Counts a failure, drops the parent after too many, and reports it to the scheduler. A parent that sent wrong
-    /// data is dropped for good.
+    /// Counts a failure, drops the parent after too many, and reports it to the scheduler. A parent
+    /// that sent wrong data is dropped for good.
     pub(super) fn strike(&mut self, core: &mut DownloadCore, kind: FailureKind) {
         self.strikes += 1;
         let wrong = matches!(kind, FailureKind::WrongBytes | FailureKind::WrongLength);

@@ -1,8 +1,9 @@
 //! Keeps most holders on standby while two of them deliver.
 //!
-//! Each parent costs both nodes a TLS handshake, all of the content's hashes, and requests for single pieces until it is timed.
-//! In most pulls all parents hold the whole content, and two fill the receiver's link. Each node prefers other holders, and the
-//! same ones for all layers. At the first sign that they lag, the download follows all its parents.
+//! Each parent costs both nodes a TLS handshake, all of the content's hashes, and requests for
+//! single pieces until it is timed. In most pulls all parents hold the whole content, and two fill
+//! the receiver's link. Each node prefers other holders, and the same ones for all layers. At the
+//! first sign that they lag, the download follows all its parents.
 
 use std::time::Duration;
 

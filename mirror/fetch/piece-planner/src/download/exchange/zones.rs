@@ -1,5 +1,5 @@
-//! Decides which pieces a node requests from *far* parents: those with another value of the label `zone`. Clouds bill the
-//! bytes between zones, so each piece should enter a zone once. Pure.
+//! Decides which pieces a node requests from *far* parents: those with another value of the label
+//! `zone`. Clouds bill the bytes between zones, so each piece should enter a zone once. Pure.
 //!
 //! | a missing piece | comes from |
 //! |---|---|
@@ -8,15 +8,17 @@
 //! | that only a far source offers, while it reads | that source, which has reserved the piece for this child |
 //! | any other | a near parent, once that has it |
 //!
-//! A piece is in the share of a node that ranks before all its near parents for it, by rendezvous hashing. That needs no
-//! message. The zone's first node for a piece always fetches it, since the scheduler gives it a parent in each zone. A zone
-//! that is too large for all its nodes to be neighbours has further such nodes, about one in twelve.
+//! A piece is in the share of a node that ranks before all its near parents for it, by rendezvous
+//! hashing. That needs no message. The zone's first node for a piece always fetches it, since the
+//! scheduler gives it a parent in each zone. A zone that is too large for all its nodes to be
+//! neighbours has further such nodes, about one in twelve.
 //!
-//! A holder may be the only one of its zone, and then every second copy on its uplink delays that zone. So near nodes ask it for
-//! their shares first, and far nodes ask its children.
+//! A holder may be the only one of its zone, and then every second copy on its uplink delays that
+//! zone. So near nodes ask it for their shares first, and far nodes ask its children.
 //!
-//! Near parents may be slow, paused or dead. So the node measures how often they deliver while it forgoes far offers. It makes a
-//! *detour* to a far parent whose last response was clearly faster than that. Rare probes supply such a response.
+//! Near parents may be slow, paused or dead. So the node measures how often they deliver while it
+//! forgoes far offers. It makes a *detour* to a far parent whose last response was clearly faster
+//! than that. Rare probes supply such a response.
 
 use std::time::Duration;
 
@@ -66,7 +68,8 @@ pub(super) struct ZoneState {
 struct ZoneRound {
     /// The far offers that the node forwent at its start.
     forgone: PieceSet,
-    /// Only the time in which the node forwent an offer, so that a slow client or registry is not taken for a slow zone.
+    /// Only the time in which the node forwent an offer, so that a slow client or registry is not
+    /// taken for a slow zone.
     waited: Duration,
     /// The pieces that arrived without a detour.
     pieces: u32,
@@ -276,7 +279,8 @@ impl PeerExchange {
         self.links.values().filter(|link| link.is_far)
     }
 
-    /// Only mirrors that download can be relied on for a share. A seed requests nothing while it reads upstream.
+    /// Only mirrors that download can be relied on for a share. A seed requests nothing while it
+    /// reads upstream.
     fn update_share(&mut self, core: &DownloadCore) {
         let near = self.links.values().filter(|link| is_near_and_live(link));
         let mirrors = near.filter(|link| {
@@ -312,7 +316,8 @@ fn is_near_and_live(link: &ParentLink) -> bool {
     !link.is_far && link.is_connected()
 }
 
-/// A host's rank for a piece, from its rank for the content (SplitMix64). All versions must agree on it.
+/// A host's rank for a piece, from its rank for the content (SplitMix64). All versions must agree
+/// on it.
 fn rank(host: u64, index: u32) -> u64 {
     let bits = host.wrapping_add(u64::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,4 +1,5 @@
-//! Tests of file downloads: the URL comes from other nodes, and only trusted piece hashes can verify the bytes.
+//! Tests of file downloads: the URL comes from other nodes, and only trusted piece hashes can
+//! verify the bytes.
 
 use super::*;
 use darner_proto::file::FileLocation;

@@ -1,4 +1,5 @@
-//! Downloads whose parents all hold the content: which of them are followed, and which one computes missing hashes.
+//! Downloads whose parents all hold the content: which of them are followed, and which one computes
+//! missing hashes.
 
 use super::*;
 

@@ -171,7 +171,8 @@ proptest! {
         let read = read(storage, &vec![size; blobs]);
         prop_assert_eq!(read.bytes, size * blobs as u64);
         let best_ms = read.bytes * 1000 / (connection * connections.min(32));
-        // With few connections for each blob, a small gain may be at the cost of other nodes, and is not kept.
+        // With few connections for each blob, a small gain may be at the cost of other nodes, and
+        // is not kept.
         let allowed_ms = if connections < 4 * blobs as u64 { best_ms * 5 / 3 } else { best_ms * 5 / 4 };
         prop_assert!(read.ms < allowed_ms + 2000, "{best_ms} ms at best: {read:?}");
     }

@@ -404,7 +404,8 @@ proptest! {
         node.has_clients = has_clients;
         let size = seconds * connection;
         let read = node.read(&[size]);
-        // The node sees at least two thirds of the limit accepted. Beside two ranges or more, the plain read is paused.
+        // The node sees at least two thirds of the limit accepted. Beside two ranges or more, the
+        // plain read is paused.
         let sending = if max_open < 4 { 1 } else { (max_open as u64 / 3 - 1).max(2) };
         let best_ms = seconds * 1000 / sending;
         prop_assert!(read.ms < (best_ms * 11 / 10 + 2500).min(seconds * 1000 + 200), "{best_ms} ms at best: {read:?}");

@@ -1,4 +1,5 @@
-//! Conflicting information: untrusted piece hashes, leases from several schedulers, and several sources.
+//! Conflicting information: untrusted piece hashes, leases from several schedulers, and several
+//! sources.
 
 use super::*;
 use darner_proto::file::FileLocation;

@@ -13,11 +13,13 @@ const HALVED_MS: u64 = 60_000;
 pub(super) enum ModelServer {
     Storage,
     Registry,
-    /// Counts a request from its arrival, and refuses one too many before the registry has answered the others.
+    /// Counts a request from its arrival, and refuses one too many before the registry has answered
+    /// the others.
     Gateway,
     /// Passes ranges on, and says that it lacks the blob.
     Squid,
-    /// Holds ranges back until the blob's first request is five seconds old. It then fetches the whole blob for each.
+    /// Holds ranges back until the blob's first request is five seconds old. It then fetches the
+    /// whole blob for each.
     ColdNginx,
     /// Sends headers, and then reads up to the offset at this multiple of a connection's rate.
     Skipping(u64),

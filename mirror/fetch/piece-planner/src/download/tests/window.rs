@@ -26,8 +26,8 @@ fn closed(parent: &str, failure: Option<FailureKind>) -> DownloadEvent {
     }
 }
 
-/// Passes 400 pieces from holders to a client, which each take the given milliseconds for a piece. Returns the time, and the
-/// pieces that each holder has sent.
+/// Passes 400 pieces from holders to a client, which each take the given milliseconds for a piece.
+/// Returns the time, and the pieces that each holder has sent.
 fn pass(holders: &[u64], client: u64) -> (u64, Vec<usize>) {
     let names = &["0", "1", "2", "3"][..holders.len()];
     let mut download = download(400);

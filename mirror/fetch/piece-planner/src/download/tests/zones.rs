@@ -9,7 +9,8 @@ fn host_in(zone: &str, name: &str) -> Host {
     }
 }
 
-/// A near holder sends one piece and stalls. Returns the milliseconds until a holder in `zone` is asked for the last piece.
+/// A near holder sends one piece and stalls. Returns the milliseconds until a holder in `zone` is
+/// asked for the last piece.
 fn wait_before_asking(zone: &str, has_answered: bool) -> u64 {
     let mut download = download(2);
     download.set_location(&host_in("a", "me"));

@@ -1,11 +1,12 @@
-//! The connections that a download keeps to for a while, after one more has got no connection slot or was refused.
-//! A paused read counts, since its connection stays open.
+//! The connections that a download keeps to for a while, after one more has got no connection slot
+//! or was refused. A paused read counts, since its connection stays open.
 
 use std::time::Duration;
 
 /// An additional read would only queue with the first reads of other downloads.
 const AFTER_NO_SLOT: Duration = Duration::from_millis(500);
-/// The first failure may be chance. A second one shows that the registry or a proxy limits connections.
+/// The first failure may be chance. A second one shows that the registry or a proxy limits
+/// connections.
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
 const AFTER_REPEATED_FAILURE: Duration = Duration::from_secs(30);
 

@@ -1,15 +1,17 @@
 //! Keeps range requests out of the way of clients.
 //!
-//! A request cannot be shortened once it is sent, and a cancelled one wastes the bytes in flight. So a read that is in the
-//! way gets a moment to finish, and the background reads that follow a cancelled one are too short to be in the way.
-//! A [plain read](super::plain) that gives way to other downloads only pauses.
+//! A request cannot be shortened once it is sent, and a cancelled one wastes the bytes in flight.
+//! So a read that is in the way gets a moment to finish, and the background reads that follow a
+//! cancelled one are too short to be in the way. A [plain read](super::plain) that gives way to
+//! other downloads only pauses.
 
 use darner_proto::piece_set::PieceSet;
 use darner_proto::timeouts;
 
 use super::{DownloadCore, RangeReadStage, RunningRangeRead, UpstreamReader, missing_in};
 
-/// A read of this size, or of the bandwidth-delay product, is over before a new request would be answered.
+/// A read of this size, or of the bandwidth-delay product, is over before a new request would be
+/// answered.
 const SHORT_READ_BYTES: u64 = 1 << 20;
 const SHORT_READ_PIECES: u32 = 2;
 /// Connections for urgent pieces beyond those of the other reads.

@@ -1,16 +1,19 @@
 //! Reads from a registry that sends its blobs itself, and does not redirect to object storage.
 //!
-//! Such a registry, or the proxy before it, may handle ranges badly. A cold nginx cache fetches the whole blob for each, Squid
-//! stores only whole responses, and some servers read up to the offset. A registry that drains finishes its responses, but
-//! accepts no new request. So a download begins with the *plain read*: the one `GET` that runtimes send.
+//! Such a registry, or the proxy before it, may handle ranges badly. A cold nginx cache fetches the
+//! whole blob for each, Squid stores only whole responses, and some servers read up to the offset.
+//! A registry that drains finishes its responses, but accepts no new request. So a download begins
+//! with the *plain read*: the one `GET` that runtimes send.
 //!
-//! If that would take long, and the node does not lack CPU time, one range just ahead of it is the *probe*. More ranges follow while they are answered promptly and
-//! gain speed. The plain read pauses where they begin, and stays open. If they fail, it reads on through the pieces that they
-//! have delivered. The sample of a private blob is a range too, so a late one is followed by no probe, and by no other
-//! node's trial.
+//! If that would take long, and the node does not lack CPU time, one range just ahead of it is the
+//! *probe*. More ranges follow while they are answered promptly and gain speed. The plain read
+//! pauses where they begin, and stays open. If they fail, it reads on through the pieces that they
+//! have delivered. The sample of a private blob is a range too, so a late one is followed by no
+//! probe, and by no other node's trial.
 //!
-//! A gateway may leave the download only two connections. One range beside a paused read would gain nothing, so the rest of the
-//! blob is *split*: the plain read takes the first half, and the ranges take the second.
+//! A gateway may leave the download only two connections. One range beside a paused read would gain
+//! nothing, so the rest of the blob is *split*: the plain read takes the first half, and the ranges
+//! take the second.
 //!
 //! ```text
 //! alone --(it would take long)--> probing --(a prompt byte)--> with ranges --(two connections are left)--> split
@@ -33,30 +36,32 @@ use super::{
 use crate::download::{BlobServer, PlainReadOrders};
 use crate::parallelism::SpeedLimit;
 
-/// A probe without gain reads about a fifth of a second's bytes twice. So the rest of the blob must take this long, and
-/// [`PROBE_BACKOFF`] times as long after each such probe.
+/// A probe without gain reads about a fifth of a second's bytes twice. So the rest of the blob must
+/// take this long, and [`PROBE_BACKOFF`] times as long after each such probe.
 const WORTH_A_PROBE: Duration = Duration::from_secs(5);
 const PROBE_BACKOFF: u32 = 4;
-/// A cold nginx cache holds other requests back for five seconds, and then fetches the blob again. The first probe must be
-/// given up before that.
+/// A cold nginx cache holds other requests back for five seconds, and then fetches the blob again.
+/// The first probe must be given up before that.
 const FIRST_PROBE_WITHIN: Duration = Duration::from_secs(3);
 /// A range is late if it has no byte after this time and two latencies of the plain read.
 const LATE: Duration = Duration::from_millis(500);
 /// The same for a slow probe, after which another is sent.
 const SLOW: Duration = Duration::from_millis(40);
 const MAX_SLOW_PROBES: u32 = 3;
-/// The probe begins where the plain read will be after this time and one latency. A server that reads up to the offset is then
-/// late, and the plain read lasts until the gain is measured.
+/// The probe begins where the plain read will be after this time and one latency. A server that
+/// reads up to the offset is then late, and the plain read lasts until the gain is measured.
 const PROBE_LEAD: Duration = Duration::from_secs(1);
 /// The shortest measurement of the plain read's rate.
 const RATE_SAMPLE: Duration = Duration::from_millis(150);
-/// A connection starts slowly, and a busy CPU spoils a short measurement. So the less there is to gain, the longer the rate is
-/// measured: until the product of both times has this many square seconds, or for [`LONG_RATE_SAMPLE`].
+/// A connection starts slowly, and a busy CPU spoils a short measurement. So the less there is to
+/// gain, the longer the rate is measured: until the product of both times has this many square
+/// seconds, or for [`LONG_RATE_SAMPLE`].
 const SAMPLE_TIMES_REST: f64 = 20.0;
 const LONG_RATE_SAMPLE: Duration = Duration::from_secs(2);
 /// In bytes per second. A slower reader is challenged whatever that costs the registry.
 const MIN_UNCHALLENGED_RATE: f64 = (256 << 10) as f64;
-/// A plain read cannot skip the pieces that ranges have delivered. For a split it reads one again for this many missing ones, at most.
+/// A plain read cannot skip the pieces that ranges have delivered. For a split it reads one again
+/// for this many missing ones, at most.
 const MISSING_PER_REPEATED: u32 = 8;
 
 /// What a download knows about a registry that sends the blob itself.
@@ -141,7 +146,8 @@ impl UpstreamReader {
         is_divisible(core) && self.lone_read(core.now).is_some()
     }
 
-    /// Whether the registry would read the blob once more for a challenger's range, and this reader is too fast to justify that.
+    /// Whether the registry would read the blob once more for a challenger's range, and this reader
+    /// is too fast to justify that.
     pub(in super::super) fn is_costly_to_challenge(&self, now: Duration) -> bool {
         let rate = self.lone_read(now).and_then(|(_, rate)| rate);
         self.plain()
@@ -171,8 +177,9 @@ impl UpstreamReader {
         accepted.map(|(number, _)| *number)
     }
 
-    /// A gateway refuses a burst of requests before the registry has answered the first of them, and so hides how many it accepts.
-    /// The connections therefore exceed the accepted ones by half at most.
+    /// A gateway refuses a burst of requests before the registry has answered the first of them,
+    /// and so hides how many it accepts. The connections therefore exceed the accepted ones by half
+    /// at most.
     pub(super) fn awaits_responses(&self) -> bool {
         let most = |plain: &PlainRead| (plain.most_accepted * 3 / 2).max(2);
         self.plain()
@@ -205,8 +212,8 @@ impl UpstreamReader {
             && rate.is_none_or(|rate| left as f64 >= rate * direct.worth_a_probe.as_secs_f64())
     }
 
-    /// Whether the plain read's rate is known, but from too short a measurement. A host that is known to limit each connection
-    /// needs no long one: a probe there gains speed at any rate.
+    /// Whether the plain read's rate is known, but from too short a measurement. A host that is
+    /// known to limit each connection needs no long one: a probe there gains speed at any rate.
     fn is_rate_doubtful(&self, core: &DownloadCore) -> bool {
         let phase = self.plain().map(|it| it.phase);
         let (Some(PlainPhase::Alone(since, _)), Some((read, Some(rate)))) =
@@ -273,7 +280,8 @@ fn arriving_piece(core: &DownloadCore, read: &RunningRangeRead) -> u32 {
     read.position.max(by_bytes)
 }
 
-/// Where a plain read of the pieces in `rest` must stop, so that it takes as long as one connection for the `missing` ones behind it.
+/// Where a plain read of the pieces in `rest` must stop, so that it takes as long as one connection
+/// for the `missing` ones behind it.
 fn end_of_first_half(missing: &PieceSet, rest: Range<u32>) -> u32 {
     let count = missing.range(rest.clone()).count() as u32;
     let mut end = rest.start;
@@ -331,7 +339,8 @@ impl UpstreamReader {
         });
     }
 
-    /// Upstream has answered `number` with the whole blob. Returns whether the plain read has all pieces, and replaces it.
+    /// Upstream has answered `number` with the whole blob. Returns whether the plain read has all
+    /// pieces, and replaces it.
     pub(super) fn falls_back_to_plain_read(
         &mut self,
         core: &mut DownloadCore,
@@ -380,8 +389,9 @@ impl UpstreamReader {
         }
     }
 
-    /// Two ranges are only as fast as a split, and leave the plain read too far behind for another. So it takes three to end one.
-    /// The plain read then pauses soon, and the ranges go on in order.
+    /// Two ranges are only as fast as a split, and leave the plain read too far behind for another.
+    /// So it takes three to end one. The plain read then pauses soon, and the ranges go on in
+    /// order.
     fn count_accepted(&mut self, core: &DownloadCore) {
         let (accepted, lead) = (1 + self.accepted_ranges().count(), self.short_read(core));
         let Some(plain) = self.direct.as_mut().and_then(|it| it.plain.as_mut()) else {
@@ -396,7 +406,8 @@ impl UpstreamReader {
         }
     }
 
-    /// A slow probe may be chance, or the server may read quickly up to the offset. Then each further one is slower.
+    /// A slow probe may be chance, or the server may read quickly up to the offset. Then each
+    /// further one is slower.
     fn judge_probe(&mut self, core: &mut DownloadCore, delay: Duration) {
         let Some(DirectRegistry {
             ranges,
@@ -458,7 +469,8 @@ impl UpstreamReader {
         self.halve_connections(core);
     }
 
-    /// A range is late or has failed. A gateway may be full, so half of the accepted connections are closed at once.
+    /// A range is late or has failed. A gateway may be full, so half of the accepted connections
+    /// are closed at once.
     pub(super) fn halve_connections(&mut self, core: &mut DownloadCore) {
         let mut kept: Vec<_> = self.accepted_ranges().collect();
         let Some(plain) = self.plain_mut() else {
@@ -478,7 +490,8 @@ impl UpstreamReader {
         self.split_between_two_connections(core);
     }
 
-    /// Gives the plain read its half if the ceiling allows two connections. A window has no room for the second half.
+    /// Gives the plain read its half if the ceiling allows two connections. A window has no room
+    /// for the second half.
     pub(super) fn split_between_two_connections(&mut self, core: &mut DownloadCore) {
         let is_possible = self.ceiling.at(core.now) == 2
             && core.window.is_none()
@@ -558,7 +571,8 @@ impl UpstreamReader {
                 let both = range.start.max(plain.response.start)..range.end.min(plain.response.end);
                 !is_held(core, &both)
             };
-            // A client that resumes a pull needs its next piece. Other urgent pieces would have to wait behind it.
+            // A client that resumes a pull needs its next piece. Other urgent pieces would have to
+            // wait behind it.
             let is_behind = |read: &RunningRangeRead| unneeded_pieces(core, read) > 0;
             let is_in_the_way = is_alone
                 && !core.demand.urgent().is_empty()
@@ -585,7 +599,8 @@ impl UpstreamReader {
         }
     }
 
-    /// Starts a probe if one is due. `wanted` has the pieces that are to be read, those of the plain read included.
+    /// Starts a probe if one is due. `wanted` has the pieces that are to be read, those of the
+    /// plain read included.
     pub(super) fn start_probe(&mut self, core: &mut DownloadCore, wanted: &PieceSet) {
         let (Some(position), Some(plain)) = (self.probe_position(core), self.plain()) else {
             return;

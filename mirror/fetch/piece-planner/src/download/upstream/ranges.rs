@@ -1,8 +1,9 @@
 //! How many range requests of a download run at once, and how long they are.
 //!
-//! A request cannot be shortened without wasting the bytes in flight. So the first ranges are short, in case each connection
-//! is slow, and later ones grow with what has been read. Parallel ranges follow each other closely: the digest, clients and
-//! children all need the bytes in order, and should find them in the page cache. The last ones are cut to end together.
+//! A request cannot be shortened without wasting the bytes in flight. So the first ranges are
+//! short, in case each connection is slow, and later ones grow with what has been read. Parallel
+//! ranges follow each other closely: the digest, clients and children all need the bytes in order,
+//! and should find them in the page cache. The last ones are cut to end together.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use crate::parallelism::SpeedLimit;
 
 const MIN_RANGE: u64 = 1 << 20;
 const FIRST_RANGE: u64 = 2 << 20;
-/// A full range: few requests for a blob, and a broken one costs little. It grows with the registry's latency.
+/// A full range: few requests for a blob, and a broken one costs little. It grows with the
+/// registry's latency.
 const FULL_RANGE: u64 = 16 << 20;
 const MAX_RANGE: u64 = 64 << 20;
 /// A range on a connection of known speed takes about this long at first.
@@ -28,18 +30,20 @@ const WRITE_TIME: Duration = Duration::from_millis(4);
 /// No read counts as left behind before it has run for this long.
 const MIN_LAG: Duration = Duration::from_millis(1500);
 
-/// Whether upstream will accept later requests of a download. A client's token may expire at any moment, while a response
-/// that has begun goes on.
+/// Whether upstream will accept later requests of a download. A client's token may expire at any
+/// moment, while a response that has begun goes on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LaterRequests {
     /// Nothing can renew the credential, so one request lasts to the end of the content.
     Doubtful,
-    /// A storage URL outlasts the credential, but not for ever. Ranges are used only while they gain time.
+    /// A storage URL outlasts the credential, but not for ever. Ranges are used only while they
+    /// gain time.
     AtStorage,
     Accepted,
 }
 
-/// The speed of one connection: that of the last read that has ended, or else of the first read so far.
+/// The speed of one connection: that of the last read that has ended, or else of the first read so
+/// far.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadPace {
     requested_at: Duration,
@@ -97,7 +101,8 @@ impl UpstreamReader {
 
     /// Whether the download could use several connections, if upstream allows.
     pub(super) fn may_widen(&self, core: &DownloadCore) -> bool {
-        // On a shared link, more connections would only win a trial at the cost of the other reader.
+        // On a shared link, more connections would only win a trial at the cost of the other
+        // reader.
         let trial_bytes = self.lease.as_ref().and_then(|lease| lease.trial_bytes);
         let is_fair = trial_bytes.unwrap_or(0) == 0 || self.width.limit == SpeedLimit::Connection;
         is_fair && is_divisible(core) && !core.demand.is_low_priority(core.now)
@@ -117,8 +122,8 @@ impl UpstreamReader {
         }
     }
 
-    /// Whether a read of `length` pieces may begin at `start`. A read at a client's position gets one extra connection, so
-    /// that it does not wait behind the others.
+    /// Whether a read of `length` pieces may begin at `start`. A read at a client's position gets
+    /// one extra connection, so that it does not wait behind the others.
     pub(super) fn may_read(
         &self,
         core: &DownloadCore,
@@ -172,7 +177,8 @@ impl UpstreamReader {
         self.reads.values().filter(is_full).count()
     }
 
-    /// The most pieces in the next request. `missing` counts those that are still to arrive, with those of running reads.
+    /// The most pieces in the next request. `missing` counts those that are still to arrive, with
+    /// those of running reads.
     pub(super) fn read_length(&self, core: &DownloadCore, missing: u32) -> u32 {
         if self.ranged != Some(false) && core.demand.is_cautious(core.now) {
             return self.short_read(core);
@@ -216,7 +222,8 @@ impl UpstreamReader {
         let close = (2 * in_latency).clamp(IN_FLIGHT / sharers, MAX_IN_FLIGHT / sharers);
         let of_the_rest = (u64::from(missing) * piece / parallel).max(in_latency);
 
-        // Bytes beyond a window wait in the socket. But a range that is mostly latency would be slower than one connection.
+        // Bytes beyond a window wait in the socket. But a range that is mostly latency would be
+        // slower than one connection.
         let in_window = match &core.window {
             Some(window) if parallel > 1 => {
                 (u64::from(window.ahead()) * piece / parallel).max(2 * in_latency)
@@ -232,9 +239,9 @@ impl UpstreamReader {
         bytes.div_ceil(piece) as u32
     }
 
-    /// Cancels the reads that others have left behind, so that their rest is requested on other connections. Among many
-    /// connections one is often slow, and clients would wait for it. So they would for a long range from the time when one
-    /// connection seemed enough.
+    /// Cancels the reads that others have left behind, so that their rest is requested on other
+    /// connections. Among many connections one is often slow, and clients would wait for it. So
+    /// they would for a long range from the time when one connection seemed enough.
     pub(in super::super) fn cancel_lagging_reads(&mut self, core: &mut DownloadCore) {
         let Some(last) = self.pace.filter(|_| {
             self.width.limit == SpeedLimit::Connection && self.parallel_reads(core) > 2
@@ -242,7 +249,8 @@ impl UpstreamReader {
             return;
         };
         let usual = last.latency + last.body_time;
-        // A read that ran beside this one has ended, and this one has not kept a quarter of its pace.
+        // A read that ran beside this one has ended, and this one has not kept a quarter of its
+        // pace.
         let is_lagging = |read: &RunningRangeRead| {
             let pieces = read.position.saturating_sub(read.pieces.start) + 1;
             let share =

@@ -1,7 +1,8 @@
-//! Whether a node with room passes a layer through a window, if the runtime will keep the layer anyway.
+//! Whether a node with room passes a layer through a window, if the runtime will keep the layer
+//! anyway.
 //!
-//! One node still stores a new layer: a seed, or else the first mirror. All others spare the second write, which would halve the
-//! rate of a node whose disk is slower than its link.
+//! One node still stores a new layer: a seed, or else the first mirror. All others spare the second
+//! write, which would halve the rate of a node whose disk is slower than its link.
 
 use darner_proto::id::{Host, Role};
 
@@ -18,12 +19,14 @@ pub struct RuntimeLayer {
 }
 
 impl RuntimeLayer {
-    /// Whether a window is as good as a copy while no mirror holds the layer. Small layers gain more by a prefetch.
+    /// Whether a window is as good as a copy while no mirror holds the layer. Small layers gain
+    /// more by a prefetch.
     pub fn suits_first_rollout(&self) -> bool {
         self.size > SMALL_CONTENT && self.is_backed
     }
 
-    /// `found` are the holders, and in a [first rollout](Self::suits_first_rollout) also the nodes that download the layer.
+    /// `found` are the holders, and in a [first rollout](Self::suits_first_rollout) also the nodes
+    /// that download the layer.
     pub fn spares_copy<'a>(&self, mut found: impl Iterator<Item = &'a Host>) -> bool {
         if self.suits_first_rollout() {
             self.has_seed || found.next().is_some()

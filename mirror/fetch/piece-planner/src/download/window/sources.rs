@@ -1,10 +1,11 @@
 //! Where a window turns if no scheduler finds it a usable source.
 //!
-//! - A guest has only the parents that it starts with. If none of them can send the next piece, it asks the content's owners in
-//!   turn, and a seed among them downloads the content.
-//! - A member may find only untrusted hashes, as for an image from before Darner's installation. With room, it gives way to a
-//!   download into the store, and a seed then signs the content for later nodes. Without, it asks the seeds in turn, which
-//!   fetch the content from its holders and sign it.
+//! - A guest has only the parents that it starts with. If none of them can send the next piece, it
+//!   asks the content's owners in turn, and a seed among them downloads the content.
+//! - A member may find only untrusted hashes, as for an image from before Darner's installation.
+//!   With room, it gives way to a download into the store, and a seed then signs the content for
+//!   later nodes. Without, it asks the seeds in turn, which fetch the content from its holders and
+//!   sign it.
 //!
 //! After the owners, both read upstream.
 

@@ -1,5 +1,6 @@
-//! ACR exchanges an access token of Microsoft Entra ID for a refresh token, which it takes as a password. The access token
-//! is that of the pod under Workload ID, else that of the machine's managed identity.
+//! ACR exchanges an access token of Microsoft Entra ID for a refresh token, which it takes as a
+//! password. The access token is that of the pod under Workload ID, else that of the machine's
+//! managed identity.
 //!
 //! The storage library has both sources, but only for the audience of Azure Storage.
 
@@ -79,7 +80,8 @@ pub(super) async fn login(
     })
 }
 
-/// One attempt, with the registry's own client: that has its certificate authorities and its address guard.
+/// One attempt, with the registry's own client: that has its certificate authorities and its
+/// address guard.
 async fn exchange(
     transport: &RegistryTransport,
     request: RequestBuilder,
@@ -153,7 +155,8 @@ fn of_workload(
     Ok(with_form(clients.public.post(url), &fields))
 }
 
-/// The request for a token of the machine's identity. A machine with several needs `AZURE_CLIENT_ID`.
+/// The request for a token of the machine's identity. A machine with several needs
+/// `AZURE_CLIENT_ID`.
 fn of_machine(clients: &IdentityClients, variables: &CloudVariables) -> RequestBuilder {
     let service = variables.get("AZURE_POD_IDENTITY_AUTHORITY_HOST");
     let service = service.unwrap_or(METADATA_SERVICE).trim_end_matches('/');

@@ -1,5 +1,5 @@
-//! Artifact Registry takes an access token as a password. The metadata server issues it: for the pod under Workload
-//! Identity Federation for GKE, else for the machine's service account.
+//! Artifact Registry takes an access token as a password. The metadata server issues it: for the
+//! pod under Workload Identity Federation for GKE, else for the machine's service account.
 
 use std::time::Duration;
 

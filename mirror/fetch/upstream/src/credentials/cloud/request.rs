@@ -1,4 +1,5 @@
-//! Requests to the clouds' identity services: their timeouts, their retries, and errors that contain no secret.
+//! Requests to the clouds' identity services: their timeouts, their retries, and errors that
+//! contain no secret.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, redi
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// For one request to a service on the machine's own link. Google's credential provider for the kubelet waits as long.
+/// For one request to a service on the machine's own link. Google's credential provider for the
+/// kubelet waits as long.
 const DIRECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// For one request to a public API. AWS's credential provider for the kubelet waits as long.
 const PUBLIC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +34,8 @@ const MAX_ERROR_CODE: usize = 100;
 
 #[derive(Debug)]
 pub(super) struct IdentityClients {
-    /// For services on the machine's own link. A proxy would answer with its own identity, or see the token.
+    /// For services on the machine's own link. A proxy would answer with its own identity, or see
+    /// the token.
     pub(super) direct: Client,
     /// For the cloud's public APIs. It uses the proxy of the environment.
     pub(super) public: Client,
@@ -44,7 +47,8 @@ pub(super) struct IdentityFailure {
     pub(super) message: String,
     /// `None` without a response.
     pub(super) status: Option<StatusCode>,
-    /// Whether a retry may succeed. A timeout is not retried: a client has waited long enough by then.
+    /// Whether a retry may succeed. A timeout is not retried: a client has waited long enough by
+    /// then.
     pub(super) is_transient: bool,
 }
 
@@ -162,7 +166,8 @@ pub(super) fn json<T: DeserializeOwned>(service: &str, body: &[u8]) -> Result<T,
     serde_json::from_slice(body).map_err(|_| format!("{service} sent no token"))
 }
 
-/// The text of the first XML element of this name. Keys and error codes contain nothing that XML escapes.
+/// The text of the first XML element of this name. Keys and error codes contain nothing that XML
+/// escapes.
 pub(super) fn xml_text<'a>(body: &'a [u8], name: &str) -> Option<&'a str> {
     let (_, rest) = str::from_utf8(body)
         .ok()?

@@ -1,4 +1,5 @@
-//! Logins at mocks of the clouds' identity services. Every test overrides every address that it could reach.
+//! Logins at mocks of the clouds' identity services. Every test overrides every address that it
+//! could reach.
 
 use aws_lc_rs::{digest, hmac};
 use base64::Engine as _;
@@ -67,7 +68,8 @@ fn is_signed(request: &MockRequest) -> bool {
         && request.header("x-amz-security-token") == SESSION_TOKEN
 }
 
-/// The instance metadata service (version 2 only), the agent of EKS Pod Identity, STS and ECR's API.
+/// The instance metadata service (version 2 only), the agent of EKS Pod Identity, STS and ECR's
+/// API.
 fn aws_services(request: &MockRequest) -> MockResponse {
     const ROLES: &str = "/latest/meta-data/iam/security-credentials/";
     let expiration = "2099-01-01T00:00:00Z";
@@ -402,7 +404,8 @@ async fn a_failure_names_its_step_without_a_secret_and_is_not_repeated_at_once()
     }
 }
 
-/// A server that answers `status` and `body` to its request of number `at`, and else follows `script`.
+/// A server that answers `status` and `body` to its request of number `at`, and else follows
+/// `script`.
 fn failing_once(
     script: fn(&MockRequest) -> MockResponse,
     at: usize,

@@ -1,4 +1,5 @@
-//! The addresses of AWS's services for a registry or a command, chosen by the variables of the AWS SDKs. Pure.
+//! The addresses of AWS's services for a registry or a command, chosen by the variables of the AWS
+//! SDKs. Pure.
 
 use darner_service_settings::cloud::{CloudVariables, EcrRegistry};
 use url::Url;

@@ -1,6 +1,7 @@
-//! The keys of this process, from the first source that the environment names: keys in the environment itself, the pod's
-//! role (IRSA), a container's credential service (ECS, EKS Pod Identity), else the instance's role. A source that fails
-//! is an error, because the next one would be another identity.
+//! The keys of this process, from the first source that the environment names: keys in the
+//! environment itself, the pod's role (IRSA), a container's credential service (ECS, EKS Pod
+//! Identity), else the instance's role. A source that fails is an error, because the next one would
+//! be another identity.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -37,7 +38,8 @@ pub struct AwsKeys {
 }
 
 impl AwsKeys {
-    /// The keys for a command. A mirror keeps its HTTP clients, and takes the region from its registry.
+    /// The keys for a command. A mirror keeps its HTTP clients, and takes the region from its
+    /// registry.
     pub async fn of_user(variables: &CloudVariables) -> Result<Self, String> {
         if let Some(keys) = in_environment(variables)? {
             return Ok(keys);
@@ -129,7 +131,8 @@ async fn of_role(
     }
 }
 
-/// The token in the file that `variable` names. The kubelet replaces the file before its token expires.
+/// The token in the file that `variable` names. The kubelet replaces the file before its token
+/// expires.
 fn token_in(variables: &CloudVariables, variable: &str) -> Result<Option<Secret>, String> {
     let token = variables
         .get(variable)
