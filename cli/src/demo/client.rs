@@ -1,54 +1,46 @@
 //! The client that pulls through the mirrors: the library `oci-client`, which shares no code with
 //! them.
 
-use std::io::Write as _;
 use std::net::SocketAddr;
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use axum::http::Response;
+use darner_cli_client::http_clients;
 use darner_cli_images::pull::MAX_CONCURRENT_BLOBS;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use oci_distribution::client::{ClientConfig, ClientProtocol};
 use oci_distribution::secrets::RegistryAuth;
+use oci_distribution::transport::{self, Body, EffectiveUrl};
 use oci_distribution::{Client, Reference};
 
 use super::image::DemoImage;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
-const CA_VARIABLE: &str = "SSL_CERT_FILE";
-const STDIN: &str = "/dev/stdin";
 
 pub(super) struct DemoClient(Client);
 
 impl DemoClient {
-    /// The library needs a system CA even for plain HTTP. On a host that has none, this starts the
-    /// process again with a CA whose key is thrown away, so call it before anything needs cleaning
-    /// up.
+    /// Connects as the other commands do, so it needs none of the system's CAs and uses no proxy.
     pub(super) fn new() -> Result<Self> {
-        let client = Client::try_from(ClientConfig {
-            protocol: ClientProtocol::Http,
-            read_timeout: Some(READ_TIMEOUT),
-            // Never used. Naming a proxy is the library's only way to ignore those of the
-            // environment.
-            https_proxy: Some("http://127.0.0.1:0".to_owned()),
-            ..ClientConfig::default()
+        let http = http_clients::for_node("http://").read_timeout(READ_TIMEOUT);
+        let http = http.build()?;
+        let transport = tower::service_fn(move |request: transport::Request| {
+            let http = http.clone();
+            async move {
+                let url = EffectiveUrl(request.uri().clone());
+                let response = http.execute(request.try_into()?).await?;
+                let mut response = Response::from(response).map(Body::wrap);
+                response.extensions_mut().insert(url);
+                reqwest::Result::Ok(response)
+            }
         });
-        if client.is_ok() || std::env::var_os(CA_VARIABLE).is_some_and(|it| it == STDIN) {
-            return Ok(Self(client?));
-        }
-        let mut ca = tempfile::tempfile()?;
-        ca.write_all(
-            rcgen::generate_simple_self_signed([])?
-                .cert
-                .pem()
-                .as_bytes(),
-        )?;
-        let mut again = Command::new(std::env::current_exe()?);
-        again.args(std::env::args_os().skip(1));
-        Err(again.env(CA_VARIABLE, STDIN).stdin(ca).exec().into())
+        let config = ClientConfig {
+            protocol: ClientProtocol::Http,
+            ..ClientConfig::default()
+        };
+        Ok(Self(Client::new_with_transport(config, transport)))
     }
 
     /// Compares what arrives with the original, byte for byte. The library verifies the digests.

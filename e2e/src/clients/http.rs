@@ -1,8 +1,7 @@
 //! A client that pulls like a runtime, and sends raw HTTP for tests of the protocol.
 //!
-//! The library `oci-client` fetches manifests and blobs. It follows only a challenge of `/v2/`,
-//! while a mirror passes on the registry's challenge for a manifest. So the first `HEAD` is raw,
-//! and the library is handed the credentials.
+//! The library `oci-client` fetches manifests and blobs. The first `HEAD` is raw, as containerd's
+//! is, and the library is handed the credentials that it has yielded.
 
 use std::time::Duration;
 

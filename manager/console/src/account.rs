@@ -10,7 +10,7 @@ use darner_manager::api::client_address::ApiClientAddress;
 use darner_manager::api::extract::{Query, SessionCookie};
 use darner_manager::operations::problem::Problem;
 use darner_manager::operations::{self, Api};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::form::{ConsoleForm, FormField};
@@ -103,7 +103,7 @@ fn oidc_login_path(to: &str) -> String {
     login_path(to).replacen("/login", "/oidc/login", 1)
 }
 
-fn page(title: &str, main: Markup) -> ConsolePage {
+fn page(title: &str, main: Html) -> ConsolePage {
     ConsolePage {
         title: title.to_owned(),
         main,

@@ -24,7 +24,7 @@ use darner_manager::operations::page::Page as PageQuery;
 use darner_manager::operations::problem::Problem;
 use darner_manager::operations::{self, Api};
 use darner_service_settings::values;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::confirm::confirm_button_with;
@@ -73,7 +73,7 @@ pub(super) async fn list(
     }))
 }
 
-fn hosts(cluster: &StoredCluster) -> Markup {
+fn hosts(cluster: &StoredCluster) -> Html {
     let members = &cluster.settings.members;
     let texts = members.networks.iter().chain(&members.hosts).cloned();
     let labels = members
@@ -101,7 +101,7 @@ pub(super) async fn show(
     }))
 }
 
-fn facts(cluster: &ClusterSettings) -> Markup {
+fn facts(cluster: &ClusterSettings) -> Html {
     let limits = cluster.rules.limits;
     let directions = [
         ("Uploads of a node", limits.upload),
@@ -125,7 +125,7 @@ fn facts(cluster: &ClusterSettings) -> Markup {
     }
 }
 
-fn registries(visit: &PageVisit, of: &str, cluster: &ClusterSettings) -> Markup {
+fn registries(visit: &PageVisit, of: &str, cluster: &ClusterSettings) -> Html {
     let may_change = visit.may(operations::clusters::replace);
     let name = |rule: &RegistryRule| {
         let form = link(&format!("{AT}/{of}/registry"), "registry", &rule.registry);
@@ -174,7 +174,7 @@ fn login(rule: &RegistryRule) -> String {
     text::list(&Vec::from_iter([user, ca, kept].into_iter().flatten()))
 }
 
-fn remove_button(visit: &PageVisit, name: &str, version: i64) -> Markup {
+fn remove_button(visit: &PageVisit, name: &str, version: i64) -> Html {
     let button = match name {
         DEFAULT => "Reset the cluster",
         _ => "Remove the cluster",
@@ -184,7 +184,7 @@ fn remove_button(visit: &PageVisit, name: &str, version: i64) -> Markup {
     confirm_button_with(visit, &path, button, name, &version)
 }
 
-fn forms(visit: &PageVisit, of: &str, cluster: &ClusterSettings) -> Markup {
+fn forms(visit: &PageVisit, of: &str, cluster: &ClusterSettings) -> Html {
     let parts = [
         ClusterPart::Registry,
         ClusterPart::Limits,

@@ -3,7 +3,7 @@
 
 use axum::extract::Request;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::gate::SubmittedForm;
 use super::layout::{ConsolePage, PageVisit};
@@ -77,7 +77,7 @@ const CONFIRMED_ACTIONS: &[ConfirmedAction] = &[
 ];
 
 /// The button for a change that is confirmed first. `what` names the object.
-pub(super) fn confirm_button(visit: &PageVisit, action: &str, button: &str, what: &str) -> Markup {
+pub(super) fn confirm_button(visit: &PageVisit, action: &str, button: &str, what: &str) -> Html {
     confirm_button_with(visit, action, button, what, &html! {})
 }
 
@@ -87,8 +87,8 @@ pub(super) fn confirm_button_with(
     action: &str,
     button: &str,
     what: &str,
-    fields: &Markup,
-) -> Markup {
+    fields: &Html,
+) -> Html {
     html! {
         form method="post" action=(action) {
             (visit.csrf())

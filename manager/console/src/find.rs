@@ -18,7 +18,7 @@ use darner_manager::pulls::traffic_rows::FILE_HOSTS;
 use darner_manager::sort;
 use darner_proto::digest::Digest;
 use darner_proto_reports::pulls::PullId;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::layout::{ConsolePage, PageResult, PageVisit, see_other};
@@ -75,7 +75,7 @@ async fn page(api: &Api, visit: &PageVisit, wanted: &str) -> Result<ConsolePage,
     let images = matching_images(api, visit, wanted)?;
     let running = matching_tasks(api, visit, wanted).await?;
     let pulled = matching_pulls(api, visit, wanted).await?;
-    let name_table = ConsoleTable::<(Markup, &str)>::new("Names")
+    let name_table = ConsoleTable::<(Html, &str)>::new("Names")
         .column("Name", |(link, _)| link.clone())
         .text("Kind", |(_, kind)| kind);
     let image_table = ConsoleTable::<ImageSummary>::new("Images")
@@ -102,7 +102,7 @@ async fn named_rows(
     api: &Api,
     visit: &PageVisit,
     wanted: &str,
-) -> Result<Vec<(Markup, &'static str)>, Problem> {
+) -> Result<Vec<(Html, &'static str)>, Problem> {
     let all = Page::default;
     let nodes = api.members.with_state(|members| {
         members

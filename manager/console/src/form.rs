@@ -4,7 +4,7 @@
 //! sends the values with which it was filled in, and only the fields that its user has changed are
 //! [applied](ConsoleForm::apply).
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::gate::SubmittedForm;
 use super::layout::PageVisit;
@@ -102,7 +102,7 @@ impl ConsoleForm {
     }
 
     /// The form, with what was `submitted` before.
-    pub(super) fn show(&self, visit: &PageVisit, submitted: &SubmittedForm) -> Markup {
+    pub(super) fn show(&self, visit: &PageVisit, submitted: &SubmittedForm) -> Html {
         html! {
             // After Back, a browser would put old input beside the hidden fields of a newer page.
             form.fields method="post" action=(self.action) autocomplete="off" {
@@ -220,7 +220,7 @@ impl FormField {
 
     /// A password is never sent back. If the field stayed optional, the next try would keep the old
     /// one without a notice.
-    fn show(&self, submitted: &SubmittedForm) -> Markup {
+    fn show(&self, submitted: &SubmittedForm) -> Html {
         if self.is_password() && !self.required && !submitted.raw(self.name).is_empty() {
             let again = self.clone().required();
             let again = again.hint("The password was not saved. Type it again.");
@@ -276,7 +276,7 @@ impl FormField {
         }
     }
 
-    fn hint_below(&self) -> Markup {
+    fn hint_below(&self) -> Html {
         html! {
             @if !self.hint.is_empty() { p.hint id={ (self.name) "-hint" } { (self.hint) } }
         }

@@ -1,6 +1,6 @@
 //! Line icons on a grid of 24 units. Each stands beside its name, so screen readers skip it.
 
-use maud::{Markup, Render, html};
+use maud::{Output, ToHtml, html};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Icon {
@@ -63,8 +63,10 @@ impl Icon {
     }
 }
 
-impl Render for Icon {
-    fn render(&self) -> Markup {
-        html! { svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(self.path()) {} } }
+impl ToHtml for Icon {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! {
+            svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(self.path()) {} }
+        });
     }
 }

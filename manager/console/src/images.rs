@@ -9,7 +9,7 @@ use darner_api::pulls::views::count_text;
 use darner_manager::operations::page::Page as PageQuery;
 use darner_manager::operations::{self, Api};
 use darner_proto::hub::Revision;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::{ConsolePage, PageResult, PageVisit, action, next_page_link, secondary_action};
 use super::picture::heat::{HeatRow, heat};
@@ -55,7 +55,7 @@ pub(super) async fn list(
         .await
 }
 
-fn image_list(api: &Api, images: &List<ImageSummary>, listing: &ListQuery<ImageQuery>) -> Markup {
+fn image_list(api: &Api, images: &List<ImageSummary>, listing: &ListQuery<ImageQuery>) -> Html {
     let left_off = api.images.with_state(|catalog| catalog.left_off());
     let unreported = operations::images::unreported(api).len();
     let empty = if unreported > 0 {
@@ -90,7 +90,7 @@ fn image_table() -> ConsoleTable<'static, ImageSummary> {
         .column("Digest", |it| text::digest(&it.digest))
 }
 
-fn complete_on(image: &ImageSummary) -> Markup {
+fn complete_on(image: &ImageSummary) -> Html {
     let (complete, all) = image.complete_on();
     html! {
         (complete) " of " (all) " nodes"
@@ -175,7 +175,7 @@ fn title(image: &ShownImage) -> String {
     first.unwrap_or_else(|| image.digest.clone())
 }
 
-fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
+fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Html {
     let layers = ConsoleTable::<(usize, &ImageBlob)>::new("Layers, lowest first")
         .column(
             "Number",
@@ -204,7 +204,7 @@ fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
     }
 }
 
-fn map(image: &ShownImage, holders: &[ImageHolder]) -> Markup {
+fn map(image: &ShownImage, holders: &[ImageHolder]) -> Html {
     let columns: Vec<_> = image.blobs.iter().map(|blob| blob.digest.clone()).collect();
     let rows = holders.iter().map(|holder| HeatRow {
         name: if holder.seed {

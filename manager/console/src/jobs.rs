@@ -11,7 +11,7 @@ use darner_manager::api::extract::Query;
 use darner_manager::operations::problem::Problem;
 use darner_manager::operations::{self, Api};
 use darner_manager::{random, sort};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
@@ -84,7 +84,7 @@ fn job_table() -> ConsoleTable<'static, JobSummary> {
 }
 
 /// The name of an image or file, with its digest if that is known and not part of the name.
-fn named(name: &str, digest: Option<&Option<String>>) -> Markup {
+fn named(name: &str, digest: Option<&Option<String>>) -> Html {
     let digest = digest.and_then(Option::as_ref);
     html! {
         (name)
@@ -126,7 +126,7 @@ pub(super) async fn new(visit: PageVisit, Query(query): Query<NewJobQuery>) -> R
 }
 
 /// A link to the form for a job, filled in with `image`.
-pub(super) fn preheat_button(visit: &PageVisit, image: &str) -> Markup {
+pub(super) fn preheat_button(visit: &PageVisit, image: &str) -> Html {
     html! {
         @if visit.may(operations::jobs::create) { (action(&super::search::link("/new/job", "images", image), "Preheat")) }
     }
@@ -233,7 +233,7 @@ pub(super) async fn show(
         .await
 }
 
-fn job_details(visit: &PageVisit, details: &ShownJob) -> Markup {
+fn job_details(visit: &PageVisit, details: &ShownJob) -> Html {
     let job = &details.job;
     let summary = job.summary();
     let platform = job.platform.as_deref().unwrap_or("each node's own");
@@ -264,7 +264,7 @@ fn job_details(visit: &PageVisit, details: &ShownJob) -> Markup {
 }
 
 /// The buttons for what can be done with the job now.
-fn action_buttons(visit: &PageVisit, details: &ShownJob) -> Markup {
+fn action_buttons(visit: &PageVisit, details: &ShownJob) -> Html {
     let (verb, label, is_allowed) = match details.phase {
         JobPhase::Running => (
             "cancel",
@@ -306,7 +306,7 @@ fn squares(details: &ShownJob) -> Vec<(String, Vec<Square>)> {
     named.collect()
 }
 
-fn items(details: &ShownJob) -> Markup {
+fn items(details: &ShownJob) -> Html {
     let mut items: Vec<&JobItem> = details.job.items.iter().collect();
     sort::by_key(&mut items, |item| match item.state {
         ItemState::Running => 0,
@@ -337,7 +337,7 @@ fn items(details: &ShownJob) -> Markup {
     }
 }
 
-fn loaded(item: &JobItem) -> Markup {
+fn loaded(item: &JobItem) -> Html {
     html! {
         (text::bytes(item.held.bytes)) " of " (text::bytes(item.held.total_bytes))
         @if !item.coming.is_empty() { (layer_progress(item)) }
@@ -345,7 +345,7 @@ fn loaded(item: &JobItem) -> Markup {
 }
 
 /// The layers that are being downloaded.
-fn layer_progress(item: &JobItem) -> Markup {
+fn layer_progress(item: &JobItem) -> Html {
     html! {
         ul.layers {
             @for layer in &item.coming {
@@ -365,7 +365,7 @@ fn image_of(details: &ShownJob, image: u32) -> String {
     details.job.name(image).to_owned()
 }
 
-fn item_name(details: &ShownJob, image: u32) -> Markup {
+fn item_name(details: &ShownJob, image: u32) -> Html {
     let digest = usize::try_from(image).map(|at| details.job.digests.get(at));
     named(details.job.name(image), digest.ok().flatten())
 }
@@ -398,7 +398,7 @@ fn why(item: &JobItem) -> &str {
     }
 }
 
-fn phase(phase: JobPhase) -> Markup {
+fn phase(phase: JobPhase) -> Html {
     match phase {
         JobPhase::Running => badge(BadgeTone::Busy, "running"),
         JobPhase::Done => badge(BadgeTone::Good, "done"),
@@ -416,7 +416,7 @@ fn tone(item: &JobItem) -> BadgeTone {
     }
 }
 
-fn progress(job: &JobSummary) -> Markup {
+fn progress(job: &JobSummary) -> Html {
     let hundredths = match job.phase {
         JobPhase::Done => 100,
         // Items that ended early have no size, so the total is not known.

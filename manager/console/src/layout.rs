@@ -12,7 +12,7 @@ use darner_manager::operations::problem::Problem;
 use darner_manager::operations::roles::{Authorized, Operation, role_of};
 use darner_manager::users::credentials::{ApiCaller, ApiCredential};
 use futures_util::future::BoxFuture;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::icons::Icon;
 use super::menu;
@@ -33,13 +33,13 @@ type RenderedPage = BoxFuture<'static, Result<ConsolePage, Problem>>;
 pub(super) struct ConsolePage {
     pub(super) title: String,
     /// Beside the title: links to pages that create something.
-    pub(super) actions: Markup,
+    pub(super) actions: Html,
     /// Above the main part: the filters of a list.
-    pub(super) filters: Markup,
+    pub(super) filters: Html,
     /// The main part; on live pages it is replaced by updates.
-    pub(super) main: Markup,
+    pub(super) main: Html,
     /// Forms below the main part. Updates do not replace them, so that users can fill them in.
-    pub(super) forms: Markup,
+    pub(super) forms: Html,
 }
 
 /// A visit to a page: the caller and the kind of request.
@@ -87,7 +87,7 @@ impl PageVisit {
     }
 
     /// The hidden field with the session's CSRF token, for every form.
-    pub(super) fn csrf(&self) -> Markup {
+    pub(super) fn csrf(&self) -> Html {
         match &self.caller.by {
             ApiCredential::Session { csrf } => {
                 html! { input type="hidden" name="csrf" value=(csrf); }
@@ -277,7 +277,7 @@ fn document(
     (status, kind, html.into_string()).into_response()
 }
 
-fn search_field() -> Markup {
+fn search_field() -> Html {
     html! {
         form.find role="search" aria-label="The whole cluster" action="/search" {
             label.unseen for="q" { "Find a name, a digest or an id" }
@@ -287,7 +287,7 @@ fn search_field() -> Markup {
     }
 }
 
-fn account(visit: &PageVisit) -> Markup {
+fn account(visit: &PageVisit) -> Html {
     html! {
         form.account method="post" action="/logout" {
             (visit.csrf())
@@ -298,7 +298,7 @@ fn account(visit: &PageVisit) -> Markup {
 }
 
 /// The link to the next page of a list; `path` may have a query.
-pub(super) fn next_page_link(path: &str, next: Option<&str>) -> Markup {
+pub(super) fn next_page_link(path: &str, next: Option<&str>) -> Html {
     let query = next.map(|next| {
         let mut query = url::form_urlencoded::Serializer::new(String::new());
         query.append_pair("after", next);
@@ -342,27 +342,27 @@ impl BadgeTone {
 }
 
 /// A state in words and colour.
-pub(super) fn badge(tone: BadgeTone, words: &str) -> Markup {
+pub(super) fn badge(tone: BadgeTone, words: &str) -> Html {
     html! { span class={ "badge " (tone.class()) } { (words) } }
 }
 
 /// The answer of a page in one line, at its top.
-pub(super) fn banner(tone: BadgeTone, word: &str, rest: &Markup) -> Markup {
+pub(super) fn banner(tone: BadgeTone, word: &str, rest: &Html) -> Html {
     html! { p class={ "health " (tone.class()) } { (tone.icon()) strong { (word) } span { (rest) } } }
 }
 
 /// A [`banner`] that is one sentence.
-pub(super) fn answer(tone: BadgeTone, sentence: &str) -> Markup {
+pub(super) fn answer(tone: BadgeTone, sentence: &str) -> Html {
     html! { p class={ "answer health " (tone.class()) } { (tone.icon()) (sentence) } }
 }
 
 /// The nodes whose progress this manager does not know.
-pub(super) fn unconfirmed(nodes: Option<&str>) -> Markup {
+pub(super) fn unconfirmed(nodes: Option<&str>) -> Html {
     html! { @if let Some(nodes) = nodes { p.reason { "Unconfirmed: " (nodes) } } }
 }
 
 /// A meter with its numbers.
-pub(super) fn usage_meter(name: &str, bytes: u64, capacity: u64) -> Markup {
+pub(super) fn usage_meter(name: &str, bytes: u64, capacity: u64) -> Html {
     let percent = super::text::hundredths(bytes, capacity);
     html! {
         p.used {
@@ -374,17 +374,17 @@ pub(super) fn usage_meter(name: &str, bytes: u64, capacity: u64) -> Markup {
 }
 
 /// A link to a page that creates something.
-pub(super) fn action(path: &str, name: &str) -> Markup {
+pub(super) fn action(path: &str, name: &str) -> Html {
     html! { a.button href=(path) { (name) } }
 }
 
 /// A secondary link, for less frequent actions.
-pub(super) fn secondary_action(path: &str, name: &str) -> Markup {
+pub(super) fn secondary_action(path: &str, name: &str) -> Html {
     html! { a.button.quiet href=(path) { (name) } }
 }
 
 /// Headline numbers, each with a caption.
-pub(super) fn figures<const N: usize>(figures: [(&str, String, String); N]) -> Markup {
+pub(super) fn figures<const N: usize>(figures: [(&str, String, String); N]) -> Html {
     html! {
         dl.figures {
             @for (name, value, note) in figures {

@@ -1,7 +1,7 @@
 //! The navigation: the menu has an entry for each kind of work, and pages about the same work are
 //! its tabs.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::icons::Icon;
 use super::layout::PageVisit;
@@ -63,7 +63,7 @@ fn tabs_of(visit: &PageVisit) -> Option<MenuTabs> {
 }
 
 /// The menu: always there on wide screens, behind its button on phones.
-pub(super) fn sidebar(visit: &PageVisit) -> Markup {
+pub(super) fn sidebar(visit: &PageVisit) -> Html {
     let current = tabs_of(visit).map_or(visit.at, |tabs| tabs[0].0);
     html! {
         nav #menu popover aria-label="Pages" {
@@ -79,7 +79,7 @@ pub(super) fn sidebar(visit: &PageVisit) -> Markup {
     }
 }
 
-pub(super) fn tabs(visit: &PageVisit) -> Markup {
+pub(super) fn tabs(visit: &PageVisit) -> Html {
     html! {
         @if let Some(tabs) = tabs_of(visit) {
             nav.tabs aria-label="Related pages" { @for (path, name) in tabs { (page_link(path, name, visit.at)) } }
@@ -87,6 +87,6 @@ pub(super) fn tabs(visit: &PageVisit) -> Markup {
     }
 }
 
-fn page_link(path: &str, name: impl Render, current: &str) -> Markup {
+fn page_link(path: &str, name: impl ToHtml, current: &str) -> Html {
     html! { a href=(path) aria-current=[(path == current).then_some("page")] { (name) } }
 }

@@ -14,7 +14,7 @@ use darner_manager::operations::{self, Api};
 use darner_manager::pulls::traffic_rows::{TrafficScope, WeekTraffic};
 use darner_manager::sort;
 use darner_proto::id::Role as MemberRole;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::confirm;
 use super::form::{ConsoleForm, FormField};
@@ -129,7 +129,7 @@ fn node_table() -> ConsoleTable<'static, NodeDetails> {
         .time("Last seen", |it| it.member.last_seen_ms)
 }
 
-fn node_name(node: &MemberInfo) -> Markup {
+fn node_name(node: &MemberInfo) -> Html {
     html! {
         @if key(node).is_some() { a href={ "/nodes/" (node.id) } { (node.id) } } @else { (node.id) }
         p.reason { (node.address) @if !node.labels.is_empty() { ", " (labels(node)) } }
@@ -141,7 +141,7 @@ fn node_name(node: &MemberInfo) -> Markup {
     }
 }
 
-fn disk(node: &NodeDetails) -> Markup {
+fn disk(node: &NodeDetails) -> Html {
     html! {
         @if let Some(it) = &node.counted {
             (text::bytes(it.held_bytes)) span.note { " of " (text::bytes(it.capacity_bytes)) }
@@ -150,7 +150,7 @@ fn disk(node: &NodeDetails) -> Markup {
     }
 }
 
-fn state(node: &MemberInfo) -> Markup {
+fn state(node: &MemberInfo) -> Html {
     match node.state {
         NodePresence::Down => badge(BadgeTone::Bad, "down"),
         NodePresence::Away => badge(BadgeTone::Calm, "away"),
@@ -160,7 +160,7 @@ fn state(node: &MemberInfo) -> Markup {
 }
 
 /// The problems that a node reports, and what to do about them.
-fn reasons(degraded: &[Degraded]) -> Markup {
+fn reasons(degraded: &[Degraded]) -> Html {
     html! { @for one in degraded { p.reason { (one.reason) } } }
 }
 
@@ -204,7 +204,7 @@ pub(super) async fn show(
         .await
 }
 
-fn node_details(api: &Api, node: &NodeDetails, span: Option<PastSpan>) -> Markup {
+fn node_details(api: &Api, node: &NodeDetails, span: Option<PastSpan>) -> Html {
     let member = &node.member;
     let history = ChartSteps::read(span, |span| {
         let points = key(member).map(|key| {
@@ -241,7 +241,7 @@ fn counters(
     counted: &NodeCounters,
     span: Option<PastSpan>,
     history: &ChartSteps<3>,
-) -> Markup {
+) -> Html {
     html! {
         (figures([
             ("Sent to clients", text::bytes(counted.served_bytes.total()), format!("{}, {} failed", count_text(counted.requests, "request"), text::number(counted.errors))),
@@ -269,7 +269,7 @@ pub(super) async fn remove(
 }
 
 /// The form to revoke certificates by a node's id: a node that has left has no page.
-fn revoke_form(visit: &PageVisit) -> Markup {
+fn revoke_form(visit: &PageVisit) -> Html {
     let form = ConsoleForm::new("/revocations", "Revoke certificates")
         .with([FormField::text("id", "Node id").required()]);
     html! {
@@ -297,7 +297,7 @@ pub(super) async fn revoke(
     }))
 }
 
-fn revocation(RevokedNode { id, known }: &RevokedNode) -> Markup {
+fn revocation(RevokedNode { id, known }: &RevokedNode) -> Html {
     html! {
         p { "Every process refuses " strong { (id) } " within a minute." }
         @if !known {

@@ -8,7 +8,7 @@ use darner_manager::operations::roles::Viewer;
 use darner_manager::operations::{Api, health};
 use darner_proto_reports::pulls::{HOUR_MS, PullOutcome, PullProblem};
 use darner_service::clock::now_ms;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::{self, BadgeTone, PageVisit};
 
@@ -54,7 +54,7 @@ impl OutagePulls {
         }
     }
 
-    pub(super) fn draw(self) -> Markup {
+    pub(super) fn draw(self) -> Html {
         let tone = if self.failed > 0 {
             BadgeTone::Bad
         } else {

@@ -21,7 +21,7 @@ use darner_manager::operations::overview::PastSpan;
 use darner_manager::operations::problem::Problem;
 use darner_manager::operations::{self, Api};
 use darner_manager::pulls::progress::SizedPull;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -144,7 +144,7 @@ pub(super) async fn show(
 }
 
 /// One line: the state of the cluster, the worst problem, and where to look.
-fn health(now: &Overview) -> Markup {
+fn health(now: &Overview) -> Html {
     let (tone, word) = match now.health {
         ClusterHealth::Ok if now.nodes_up < now.nodes => (BadgeTone::Calm, "Not all up"),
         ClusterHealth::Ok => (BadgeTone::Good, "OK"),
@@ -170,7 +170,7 @@ fn health(now: &Overview) -> Markup {
     layout::banner(tone, word, &rest)
 }
 
-fn headline(now: &Overview, saving: TrafficSums) -> Markup {
+fn headline(now: &Overview, saving: TrafficSums) -> Html {
     let (up, all) = now.up_of_all();
     figures([
         (
@@ -204,7 +204,7 @@ fn headline(now: &Overview, saving: TrafficSums) -> Markup {
     ])
 }
 
-fn running(tasks: &TaskList, jobs: &List<JobSummary>) -> Markup {
+fn running(tasks: &TaskList, jobs: &List<JobSummary>) -> Html {
     html! {
         p.activity {
             strong { "Running now" }
@@ -217,7 +217,7 @@ fn running(tasks: &TaskList, jobs: &List<JobSummary>) -> Markup {
     }
 }
 
-fn recent_pulls(recent: &[SizedPull]) -> Markup {
+fn recent_pulls(recent: &[SizedPull]) -> Html {
     let none = html! { "No node has reported a pull. Run " code { "sudo darner setup" } " on a node, and pull an image there." };
     html! {
         (pulls::pull_table("Recent pulls", recent, &none, None))
@@ -233,7 +233,7 @@ fn recent_pulls(recent: &[SizedPull]) -> Markup {
 
 /// The problems, the worst first. The element is always there, so that updates keep the elements
 /// after it as they are.
-fn attention(problems: &[HealthProblem], bypasses: &BypassList) -> Markup {
+fn attention(problems: &[HealthProblem], bypasses: &BypassList) -> Html {
     let problems = problems.iter().map(|it| {
         problem_item(
             it.severity,
@@ -259,12 +259,7 @@ fn attention(problems: &[HealthProblem], bypasses: &BypassList) -> Markup {
     }
 }
 
-fn problem_item(
-    severity: Severity,
-    what: &str,
-    page: Option<&str>,
-    remedy: Option<&str>,
-) -> Markup {
+fn problem_item(severity: Severity, what: &str, page: Option<&str>, remedy: Option<&str>) -> Html {
     let (tone, word) = match severity {
         Severity::Down => (BadgeTone::Bad, "down"),
         Severity::Degraded => (BadgeTone::Warning, "degraded"),
@@ -292,12 +287,12 @@ fn cluster_history(api: &Api, span: ChartSpan) -> Vec<Point<3>> {
 }
 
 /// The chart of the cluster or of a node, on the page at `path`.
-pub(super) fn throughput(path: &str, span: Option<PastSpan>, steps: &ChartSteps<3>) -> Markup {
+pub(super) fn throughput(path: &str, span: Option<PastSpan>, steps: &ChartSteps<3>) -> Html {
     let lines = [SENT, ("Sent to peers", Traffic::Peer), READ];
     html! { div.card.throughput { (spans(path, span)) (chart("Throughput", lines, steps)) } }
 }
 
-fn saving_bar(saving: TrafficSums) -> Markup {
+fn saving_bar(saving: TrafficSums) -> Html {
     // The same bytes as in the hit ratio: what a seed reads for a mirror comes from the registry.
     let sources = [
         part(
@@ -323,7 +318,7 @@ fn part(name: &'static str, value: u64, traffic: Traffic) -> BarPart {
 }
 
 /// A bar with the sources of the bytes that one node sent to clients.
-pub(super) fn served(name: &str, bytes: ServedBytes) -> Markup {
+pub(super) fn served(name: &str, bytes: ServedBytes) -> Html {
     picture::bar(
         name,
         &[

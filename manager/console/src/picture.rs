@@ -1,7 +1,7 @@
 //! Pictures as inline SVG. Each has a text alternative and a table of its data, and no information
 //! depends on colour alone.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::text;
 
@@ -50,7 +50,7 @@ pub(super) struct BarPart {
 }
 
 /// A divided bar.
-pub(super) fn bar(name: &str, parts: &[BarPart]) -> Markup {
+pub(super) fn bar(name: &str, parts: &[BarPart]) -> Html {
     let values: Vec<_> = parts.iter().map(|part| part.value).collect();
     let shares = text::shares(&values);
     let whole: u128 = values.iter().map(|value| u128::from(*value)).sum();
@@ -99,7 +99,7 @@ pub(super) struct Square {
 }
 
 /// A row of squares for each of `rows`. Squares fill up from below, and have a letter.
-pub(super) fn grid(name: &str, rows: &[(String, Vec<Square>)]) -> Markup {
+pub(super) fn grid(name: &str, rows: &[(String, Vec<Square>)]) -> Html {
     const SIDE: u64 = 16;
     const PITCH: u64 = 18;
     const ACROSS: usize = 32;

@@ -7,7 +7,7 @@ use darner_api::pins::{ImagePin, NewPin};
 use darner_manager::operations::named::ResourceChange;
 use darner_manager::operations::page::Page as PageQuery;
 use darner_manager::operations::{self, Api};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
@@ -36,7 +36,7 @@ pub(super) async fn list(
         .await
 }
 
-fn table(visit: &PageVisit, pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>) -> Markup {
+fn table(visit: &PageVisit, pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>) -> Html {
     let table = ConsoleTable::<ImagePin>::new("Pins")
         .text("Name", |it| &it.name)
         .column("Done", |it| html! { (it.done) " of " (it.total) (unconfirmed(it.unconfirmed.as_deref())) @if let Some(why) = &it.why { p.reason { (why) } } })

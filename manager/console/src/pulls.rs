@@ -16,7 +16,7 @@ use darner_manager::pulls::progress::SizedPull;
 use darner_proto::amounts::{ByteSource, SourceBytes, WaitCause};
 use darner_proto_reports::pulls::{PullKind, PullOutcome, PulledLayer};
 use darner_service::clock::now_ms;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::{self, BadgeTone, ConsolePage, PageResult, PageVisit, badge, secondary_action};
 use super::picture::{self, BarPart, Traffic};
@@ -113,9 +113,9 @@ pub(super) async fn latest(
 pub(super) fn pull_table(
     caption: &str,
     pulls: &[SizedPull],
-    empty: &Markup,
+    empty: &Html,
     listing: Option<&ListQuery<PullQuery>>,
-) -> Markup {
+) -> Html {
     let name = |pull: &PullView| {
         let (record, pod) = (&pull.record, pull.pod_wait.as_ref().map(PodWait::pod_name));
         html! {
@@ -159,7 +159,7 @@ pub(super) fn pull_table(
 }
 
 /// How a pull ended, or how far it is.
-fn outcome(pull: &SizedPull) -> Markup {
+fn outcome(pull: &SizedPull) -> Html {
     let (view, outcome) = (&pull.view, pull.view.record.outcome);
     if !pull.is_running() {
         return badge(tone(outcome), outcome.as_str());
@@ -235,7 +235,7 @@ async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage
     })
 }
 
-fn causes(pull: &PullView) -> Markup {
+fn causes(pull: &PullView) -> Html {
     let waits = &pull.record.waits_ms;
     html! {
         figure {
@@ -251,7 +251,7 @@ fn causes(pull: &PullView) -> Markup {
     }
 }
 
-fn timeline(pull: &PullView) -> Markup {
+fn timeline(pull: &PullView) -> Html {
     let bar = |layer: &PulledLayer| {
         let (start, length) = bar_of(layer, pull.record.duration_ms, TIMELINE_WIDTH);
         span(
@@ -276,7 +276,7 @@ fn timeline(pull: &PullView) -> Markup {
 }
 
 /// A bar from `start` on a track of the length `whole`. Its numbers must stand beside it as text.
-pub(super) fn span(whole: u64, start: u64, length: u64, traffic: Option<Traffic>) -> Markup {
+pub(super) fn span(whole: u64, start: u64, length: u64, traffic: Option<Traffic>) -> Html {
     let scaled = |value: u64| u128::from(value) * 1000 / u128::from(whole.max(1));
     html! {
         svg.span viewBox="0 0 1000 1" preserveAspectRatio="none" aria-hidden="true" {
@@ -287,7 +287,7 @@ pub(super) fn span(whole: u64, start: u64, length: u64, traffic: Option<Traffic>
 }
 
 /// The colour of a kind of traffic, before its name.
-pub(super) fn key(traffic: Traffic) -> Markup {
+pub(super) fn key(traffic: Traffic) -> Html {
     html! { svg.key viewBox="0 0 12 12" aria-hidden="true" { rect class={ "part " (traffic.class()) } width="12" height="12" {} } }
 }
 
@@ -310,7 +310,7 @@ fn traffic(source: ByteSource) -> Traffic {
     }
 }
 
-fn main_source(bytes: &SourceBytes) -> Markup {
+fn main_source(bytes: &SourceBytes) -> Html {
     html! { @if let Some(source) = bytes.largest() { (key(traffic(source))) (source_label(source)) } @else { "–" } }
 }
 
@@ -362,7 +362,7 @@ async fn bypasses_page(
     })
 }
 
-fn bypass_table(visit: &PageVisit, found: &BypassList) -> Markup {
+fn bypass_table(visit: &PageVisit, found: &BypassList) -> Html {
     let name = |item: &RegistryBypass| match &item.registry {
         Some(name) if visibility_of(&visit.caller) == Visibility::All => {
             html! { a href={ (link("/pulls", "name", name)) "&outcome=bypassed" } { (name) } }
@@ -379,7 +379,7 @@ fn bypass_table(visit: &PageVisit, found: &BypassList) -> Markup {
         .draw(&found.items, &html! {})
 }
 
-fn remedy(text: &str) -> Markup {
+fn remedy(text: &str) -> Html {
     let (advice, pasted) = text.split_once('\n').unwrap_or((text, ""));
     html! { div.long { (advice) @if !pasted.is_empty() { code.pasted { (pasted) } } } }
 }

@@ -4,7 +4,7 @@ use axum::extract::{Path, State};
 use darner_api::images::ShownRemoval;
 use darner_manager::operations::page::Page as PageQuery;
 use darner_manager::operations::{self, Api};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::confirm;
 use super::layout::{ConsolePage, PageResult, PageVisit, see_other, unconfirmed};
@@ -13,7 +13,7 @@ use super::table::ConsoleTable;
 use super::text;
 
 /// The button on an image's page that removes the image.
-pub(super) fn remove_button(visit: &PageVisit, digest: &str, name: &str) -> Markup {
+pub(super) fn remove_button(visit: &PageVisit, digest: &str, name: &str) -> Html {
     let path = format!("/images/{digest}/remove");
     html! {
         @if visit.may(operations::removals::remove) { (confirm::confirm_button(visit, &path, "Remove everywhere", name)) }
@@ -80,7 +80,7 @@ pub(super) async fn show(
         .await
 }
 
-fn removal_details(removal: &ShownRemoval) -> Markup {
+fn removal_details(removal: &ShownRemoval) -> Html {
     html! {
         dl.facts {
             div { dt { "Image" } dd { (removal.name) } }

@@ -7,7 +7,7 @@ use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutQuery,
 use darner_manager::jobs::tag_checks::TagMeaning;
 use darner_manager::operations::problem::Problem;
 use darner_manager::operations::{self, Api};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
@@ -83,7 +83,7 @@ async fn page(
 }
 
 /// The answer in one line, followed by `link`.
-pub(super) fn answer(rollout: &ImageRollout, link: &Markup) -> Markup {
+pub(super) fn answer(rollout: &ImageRollout, link: &Html) -> Html {
     let (tone, word) = match (rollout.answer, rollout.pulling) {
         (RolloutAnswer::Done, _) => (BadgeTone::Good, "Rolled out"),
         (RolloutAnswer::NoSuchImage, _) => (BadgeTone::Warning, "No such image"),

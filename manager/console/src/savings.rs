@@ -6,7 +6,7 @@ use darner_api::pulls::totals::{RepositorySavings, Savings, SavingsStep, Traffic
 use darner_api::pulls::views::{count_text, signed_size_text, utc_text};
 use darner_manager::operations::{self, Api};
 use darner_proto_reports::pulls::HOUR_MS;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::{self, BadgeTone, ConsolePage, PageResult, PageVisit};
 use super::picture::Traffic;
@@ -65,7 +65,7 @@ pub(super) async fn show(
 }
 
 /// Links to the same page for other periods.
-pub(super) fn periods(path: &str, query: &PeriodQuery) -> Markup {
+pub(super) fn periods(path: &str, query: &PeriodQuery) -> Html {
     let chosen = query.since.as_deref().unwrap_or(DEFAULT_SINCE);
     html! {
         nav.spans aria-label="Period" {
@@ -96,7 +96,7 @@ fn repository_table() -> ConsoleTable<'static, RepositorySavings> {
         .bytes("Preheated", |it| it.sums.preheated_bytes)
 }
 
-fn preheats(total: TrafficSums) -> Markup {
+fn preheats(total: TrafficSums) -> Html {
     layout::figures([
         (
             "Preheated",
@@ -111,7 +111,7 @@ fn preheats(total: TrafficSums) -> Markup {
     ])
 }
 
-fn headline(total: TrafficSums) -> Markup {
+fn headline(total: TrafficSums) -> Html {
     layout::figures([
         (
             "To clients",
@@ -137,7 +137,7 @@ fn headline(total: TrafficSums) -> Markup {
 }
 
 /// A column for each step: what registries sent, and the saving on top of it.
-fn chart(savings: &Savings) -> Markup {
+fn chart(savings: &Savings) -> Html {
     let steps = &savings.steps;
     let tops = steps
         .iter()
@@ -191,7 +191,7 @@ fn chart(savings: &Savings) -> Markup {
     }
 }
 
-fn data(steps: &[SavingsStep]) -> Markup {
+fn data(steps: &[SavingsStep]) -> Html {
     html! {
         details {
             summary { "Data" }

@@ -8,7 +8,7 @@ use axum::http::Uri;
 use axum::http::request::Parts;
 use darner_manager::api::extract::parse_query;
 use darner_manager::operations::problem::Problem;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::DeserializeOwned;
 use url::form_urlencoded;
 
@@ -140,7 +140,7 @@ impl ListAddress {
     }
 
     /// The filters in one row, filled in with the current search.
-    pub(super) fn filters(&self, fields: &[Filter]) -> Markup {
+    pub(super) fn filters(&self, fields: &[Filter]) -> Html {
         html! {
             form.filters method="get" action=(self.at) role="search" {
                 @for Filter { name, label, kind } in fields {

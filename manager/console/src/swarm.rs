@@ -17,7 +17,7 @@ use darner_manager::operations::{self, Api};
 use darner_proto::id::Role;
 use darner_proto::name::Repository;
 use darner_proto_reports::pulls::{HOUR_MS, PullOutcome, display_name};
-use maud::Markup;
+use maud::Html;
 
 use super::layout::PageVisit;
 use model::{NodePlaces, SwarmRollout, UpstreamReading};
@@ -79,7 +79,7 @@ impl SwarmActivity {
         })
     }
 
-    pub(super) fn draw(&self) -> Markup {
+    pub(super) fn draw(&self) -> Html {
         match &self.rollout {
             Some(rollout) => drawing::rollout(rollout, self.reading),
             None => drawing::placeholder(),

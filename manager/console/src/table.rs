@@ -1,6 +1,6 @@
 //! Tables. A column is declared once, with its head, its cell, and the value by which it sorts.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::search::SortKey;
 use super::text;
@@ -22,7 +22,7 @@ pub(super) struct ColumnHead {
 }
 
 pub(super) struct ConsoleColumn<'a, T> {
-    cell: OfItem<'a, T, Markup>,
+    cell: OfItem<'a, T, Html>,
     pub(super) sort_key: Option<OfItem<'a, T, SortKey>>,
 }
 
@@ -43,7 +43,7 @@ impl<'a, T: 'a> ConsoleTable<'a, T> {
         }
     }
 
-    fn with(mut self, name: &'static str, is_number: bool, cell: OfItem<'a, T, Markup>) -> Self {
+    fn with(mut self, name: &'static str, is_number: bool, cell: OfItem<'a, T, Html>) -> Self {
         self.heads.push(ColumnHead {
             name,
             is_number,
@@ -56,20 +56,20 @@ impl<'a, T: 'a> ConsoleTable<'a, T> {
         self
     }
 
-    pub(super) fn column<R: Render>(
+    pub(super) fn column<R: ToHtml>(
         self,
         name: &'static str,
         cell: impl Fn(&T) -> R + Send + Sync + 'a,
     ) -> Self {
-        self.with(name, false, Box::new(move |item| cell(item).render()))
+        self.with(name, false, Box::new(move |item| cell(item).to_html()))
     }
 
-    pub(super) fn number<R: Render>(
+    pub(super) fn number<R: ToHtml>(
         self,
         name: &'static str,
         cell: impl Fn(&T) -> R + Send + Sync + 'a,
     ) -> Self {
-        self.with(name, true, Box::new(move |item| cell(item).render()))
+        self.with(name, true, Box::new(move |item| cell(item).to_html()))
     }
 
     /// Lets the last column sort the list.
@@ -112,16 +112,16 @@ impl<'a, T: 'a> ConsoleTable<'a, T> {
     }
 
     /// Without items, the table says what `empty` says.
-    pub(super) fn draw(&self, items: &[T], empty: &Markup) -> Markup {
+    pub(super) fn draw(&self, items: &[T], empty: &Html) -> Html {
         self.draw_with_links(items, empty, &|_| None)
     }
 
     pub(super) fn draw_with_links(
         &self,
         items: &[T],
-        empty: &Markup,
+        empty: &Html,
         link: &dyn Fn(&ColumnHead) -> Option<SortLink>,
-    ) -> Markup {
+    ) -> Html {
         let cell = |row: usize, column: usize| (self.columns[column].cell)(&items[row]);
         draw(&self.caption, &self.heads, link, items.len(), &cell, empty)
     }
@@ -132,9 +132,9 @@ fn draw(
     heads: &[ColumnHead],
     link: &dyn Fn(&ColumnHead) -> Option<SortLink>,
     rows: usize,
-    cell: &dyn Fn(usize, usize) -> Markup,
-    empty: &Markup,
-) -> Markup {
+    cell: &dyn Fn(usize, usize) -> Html,
+    empty: &Html,
+) -> Html {
     if rows == 0 {
         return html! { section.nothing aria-label=(caption) { h2 { (caption) } p { (empty) } } };
     }

@@ -4,7 +4,7 @@ use axum::extract::{Path, State};
 use darner_api::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary};
 use darner_manager::operations::tasks::{SwarmLink, Topology};
 use darner_manager::operations::{self, Api};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::{ConsolePage, PageResult, PageVisit};
 use super::picture::pieces::{Bar, piece_map};
@@ -88,7 +88,7 @@ pub(super) fn task_table() -> ConsoleTable<'static, TaskSummary> {
 }
 
 /// Only schedulers know what is running. `None` if one has answered.
-pub(super) fn why_unknown(tasks: &TaskList) -> Option<Markup> {
+pub(super) fn why_unknown(tasks: &TaskList) -> Option<Html> {
     (tasks.answering == 0).then(|| match tasks.schedulers {
         0 => html! {
             "Not known: no scheduler is up, and nodes read from registries by themselves. Start one: "
@@ -107,7 +107,7 @@ fn name(task: &TaskSummary) -> &str {
     name.map_or("a file or private layer", String::as_str)
 }
 
-fn progress(task: &TaskSummary) -> Markup {
+fn progress(task: &TaskSummary) -> Html {
     let percent = format!("{:.0}", task.progress * 100.0);
     html! {
         span.progress {
@@ -138,7 +138,7 @@ pub(super) async fn show(
         .await
 }
 
-fn task_details(details: &ShownTask) -> Markup {
+fn task_details(details: &ShownTask) -> Html {
     let task = &details.task;
     let sources = |node: &TaskNode| {
         let registry = (!node.reading.is_empty()).then_some("the registry");
@@ -191,7 +191,7 @@ fn bars(details: &ShownTask) -> Vec<Bar> {
     bars.collect()
 }
 
-fn link_table(graph: &Topology) -> Markup {
+fn link_table(graph: &Topology) -> Html {
     if graph.links.is_empty() {
         return html! {};
     }

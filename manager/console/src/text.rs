@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytesize::ByteSize;
 use darner_manager::sort;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(super) use darner_manager::users::clock;
 
@@ -37,22 +37,22 @@ pub(super) fn list(texts: &[String]) -> String {
 }
 
 /// One text to a line.
-pub(super) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Markup {
+pub(super) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Html {
     html! { @for text in texts { (text.as_ref()) br; } }
 }
 
 /// One name to a line. They may be broken anywhere, so that a digest does not widen its table.
-pub(super) fn names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Markup {
+pub(super) fn names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Html {
     html! { div.long { (lines(names)) } }
 }
 
 /// A reason in a list. It is cut to one line, so its object's own page must have all of it.
-pub(super) fn brief(reason: &str) -> Markup {
+pub(super) fn brief(reason: &str) -> Html {
     html! { p.reason.brief title=(reason) { (reason) } }
 }
 
 /// The beginning of a digest, with all of it as a tooltip.
-pub(super) fn digest(digest: &str) -> Markup {
+pub(super) fn digest(digest: &str) -> Html {
     html! { code title=(digest) { (short(digest)) } }
 }
 
@@ -97,12 +97,12 @@ pub(super) fn shares(parts: &[u64]) -> Vec<u64> {
 }
 
 /// A name that may be broken behind each slash.
-pub(super) fn breakable(name: &str) -> Markup {
+pub(super) fn breakable(name: &str) -> Html {
     html! { @for part in name.split_inclusive('/') { (part) wbr; } }
 }
 
 /// The note that names the period of a page's traffic.
-pub(super) fn traffic_period(since_ms: u64) -> Markup {
+pub(super) fn traffic_period(since_ms: u64) -> Html {
     let since = darner_api::pulls::views::utc_text(since_ms);
     html! { p.note { "Traffic since " (since) " UTC. " a href="/savings" { "Savings" } " has other periods." } }
 }
@@ -113,7 +113,7 @@ pub(super) fn short(digest: &str) -> &str {
 }
 
 /// A unix time in ms, as `3 s ago` or `in 2 h`, with the exact time as a tooltip.
-pub(super) fn time(ms: u64) -> Markup {
+pub(super) fn time(ms: u64) -> Html {
     let now = darner_manager::time::now().unsigned_abs();
     let seconds = now.abs_diff(ms) / 1000;
     let relative = if ms > now {
@@ -126,7 +126,7 @@ pub(super) fn time(ms: u64) -> Markup {
 }
 
 /// A unix time in ms, to the second.
-pub(super) fn exact_time(ms: u64) -> Markup {
+pub(super) fn exact_time(ms: u64) -> Html {
     let (written, exact) = exactly(ms);
     html! { time datetime=(written) { (exact) } }
 }

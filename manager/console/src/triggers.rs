@@ -8,7 +8,7 @@ use darner_manager::operations::named::ResourceChange;
 use darner_manager::operations::page::Page as PageQuery;
 use darner_manager::operations::roles::Operation;
 use darner_manager::operations::{self, Api};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
@@ -51,7 +51,7 @@ fn schedule_table(
     visit: &PageVisit,
     schedules: Vec<Schedule>,
     listing: &ListQuery<PageQuery>,
-) -> Markup {
+) -> Html {
     let last_job = |it: &Schedule| {
         html! {
             @if let Some(job) = &it.last_job { a href={ "/jobs/" (job) } { (job) } }
@@ -84,7 +84,7 @@ fn webhook_table(
     visit: &PageVisit,
     hooks: Vec<Hook>,
     listing: &ListQuery<PageQuery>,
-) -> Markup {
+) -> Html {
     let table = ConsoleTable::<Hook>::new("Webhooks")
         .text("Name", |it| it.name.as_str())
         .text("Kind", |it| it.settings.kind.as_str())
@@ -111,7 +111,7 @@ pub(super) fn remove_button<A>(
     remove: impl Operation<A>,
     path: &str,
     name: &str,
-) -> Markup {
+) -> Html {
     html! {
         @if visit.may(remove) { (confirm_button(visit, &format!("{path}/{name}/remove"), "Remove", name)) }
     }

@@ -6,7 +6,7 @@ use darner_manager::operations::{self, Api};
 use darner_manager::pulls::traffic_rows::FILE_HOSTS;
 use darner_manager::sort;
 use darner_proto::pattern::RegistryPattern;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::{BadgeTone, ConsolePage, PageResult, PageVisit, badge, secondary_action};
 use super::picture::chart::{ChartSteps, chart, spans};
@@ -74,7 +74,7 @@ fn is_sum(upstream: &UpstreamInfo) -> bool {
     upstream.registry == FILE_HOSTS || pattern.is_ok_and(|it| it.single_registry().is_none())
 }
 
-fn summed_hosts(sum: &UpstreamInfo) -> Markup {
+fn summed_hosts(sum: &UpstreamInfo) -> Html {
     html! {
         @if sum.registry == FILE_HOSTS {
             h2 { "Downloads of files from other servers" }
@@ -91,7 +91,7 @@ fn summed_hosts(sum: &UpstreamInfo) -> Markup {
     }
 }
 
-fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {
+fn state(upstream: &UpstreamInfo, waits: bool) -> Html {
     if let Some(failing) = &upstream.failing {
         return html! {
             (badge(BadgeTone::Bad, "reads fail"))
@@ -106,7 +106,7 @@ fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {
     }
 }
 
-fn last_error(upstream: &UpstreamInfo) -> Markup {
+fn last_error(upstream: &UpstreamInfo) -> Html {
     let Some(error) = &upstream.last_error else {
         return html! { "–" };
     };
@@ -118,7 +118,7 @@ fn last_error(upstream: &UpstreamInfo) -> Markup {
 
 /// When the rate limit resets, else when nodes retry (`backoff_until`, Unix time in ms), else the
 /// latest that it can reset.
-fn reset(upstream: &UpstreamInfo, backoff_until: Option<u64>) -> Markup {
+fn reset(upstream: &UpstreamInfo, backoff_until: Option<u64>) -> Html {
     let at = upstream.resets_at.map(|at| at * 1000).or(backoff_until);
     match (at, upstream.remaining.and(upstream.window_seconds)) {
         (Some(at), _) => text::time(at),
@@ -135,7 +135,7 @@ fn remaining_quota(upstream: &UpstreamInfo) -> String {
     }
 }
 
-fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: Option<PastSpan>) -> Markup {
+fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: Option<PastSpan>) -> Html {
     sort::by_key(&mut upstreams, |upstream| std::cmp::Reverse(upstream.bytes));
     let charts = upstreams.iter().take(CHARTS).filter_map(|upstream| {
         let registry = upstream.registry.parse().ok()?;

@@ -3,7 +3,7 @@
 
 use darner_api::pulls::views::{duration_text, utc_text};
 use darner_api::pulls::waits::{PodWait, PodWaits, RepositoryWaits, WaitStep};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::layout::BadgeTone;
 use super::picture::Traffic;
@@ -27,7 +27,7 @@ pub(super) fn time(ms: Option<u64>) -> String {
 }
 
 /// The parts of a wait, one after the other.
-pub(super) fn timeline(wait: &PodWait) -> Markup {
+pub(super) fn timeline(wait: &PodWait) -> Html {
     let queued = ("queued", 0, wait.queued_ms);
     let parts = match wait.download_ms.zip(wait.after_download_ms) {
         Some((download, after)) => vec![
@@ -57,7 +57,7 @@ pub(super) fn timeline(wait: &PodWait) -> Markup {
 }
 
 /// A column for each step: the median, in front of the 95th percentile. Empty without waits.
-pub(super) fn chart(waits: &PodWaits) -> Markup {
+pub(super) fn chart(waits: &PodWaits) -> Html {
     let steps = &waits.steps;
     let Some(max) = steps.iter().filter_map(|it| it.figures.p95_ms).max() else {
         return html! {};
@@ -104,7 +104,7 @@ pub(super) fn chart(waits: &PodWaits) -> Markup {
     }
 }
 
-fn data(steps: &[WaitStep]) -> Markup {
+fn data(steps: &[WaitStep]) -> Html {
     html! {
         details {
             summary { "Data" }
@@ -126,7 +126,7 @@ fn data(steps: &[WaitStep]) -> Markup {
 }
 
 /// Empty without waits.
-pub(super) fn longest(waits: &PodWaits) -> Markup {
+pub(super) fn longest(waits: &PodWaits) -> Html {
     let table = ConsoleTable::<RepositoryWaits>::new("Images for which pods waited longest")
         .column("Image", |it| html! { a href=(link("/pulls", "name", &it.name)) { (text::breakable(&it.name)) } })
         .number("Longest", |it| time(it.figures.longest_ms))

@@ -2,7 +2,7 @@
 
 use darner_manager::figures::history::{ChartSpan, Point, rate};
 use darner_manager::operations::overview::PastSpan;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::Traffic;
@@ -110,7 +110,7 @@ pub(crate) fn chart<const N: usize>(
     name: &str,
     lines: [(&str, Traffic); N],
     steps: &ChartSteps<N>,
-) -> Markup {
+) -> Html {
     let (from, length) = (steps.from, steps.to - steps.from);
     let max = steps
         .rates
@@ -173,7 +173,7 @@ pub(crate) fn chart<const N: usize>(
 pub(crate) fn hover_values<const N: usize>(
     lines: [(&str, Traffic); N],
     columns: impl ExactSizeIterator<Item = (String, [String; N])>,
-) -> Markup {
+) -> Html {
     let half = columns.len() / 2;
     html! {
         div.hover aria-hidden="true" {
@@ -187,7 +187,7 @@ pub(crate) fn hover_values<const N: usize>(
 }
 
 /// Links to the same page with charts of other spans.
-pub(crate) fn spans(path: &str, chosen: Option<PastSpan>) -> Markup {
+pub(crate) fn spans(path: &str, chosen: Option<PastSpan>) -> Html {
     let spans = [
         (None, "", "Fit"),
         (Some(PastSpan::HalfHour), "?span=30m", "30 minutes"),

@@ -1,6 +1,6 @@
 //! A heat map: a row for each holder, a column for each part.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const SIDE: usize = 12;
 const PITCH: usize = 14;
@@ -18,7 +18,7 @@ pub(crate) struct HeatRow {
 
 /// Draws the map: a full square for a part that is there, an empty one with a dot for a missing
 /// one.
-pub(crate) fn heat(name: &str, columns: &[String], rows: &[HeatRow]) -> Markup {
+pub(crate) fn heat(name: &str, columns: &[String], rows: &[HeatRow]) -> Html {
     let width = NAMES + columns.len() * PITCH;
     let height = (rows.len() + 1) * PITCH;
     let (mut full, mut empty) = (String::new(), String::new());

@@ -1,6 +1,6 @@
 //! The pieces that each node has of one content: a bar for each node.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const WIDTH: u64 = 600;
 const HEIGHT: u64 = 14;
@@ -15,7 +15,7 @@ pub(crate) struct Bar {
 
 /// Draws the bars: full height for pieces that the node has, half height for those that it reads
 /// from the registry.
-pub(crate) fn piece_map(name: &str, pieces: u32, bars: &[Bar]) -> Markup {
+pub(crate) fn piece_map(name: &str, pieces: u32, bars: &[Bar]) -> Html {
     let pieces = u64::from(pieces.max(1));
     html! {
         figure {

@@ -5,7 +5,7 @@ use axum::http::Uri;
 use darner_api::page::List;
 use darner_manager::operations::problem::Problem;
 use darner_manager::sort;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::DeserializeOwned;
 
 use super::{ListAddress, ListQuery, address, is_filter};
@@ -107,8 +107,8 @@ impl ListAddress {
         &self,
         table: &ConsoleTable<'_, T>,
         mut all: Vec<T>,
-        empty: &Markup,
-    ) -> Markup {
+        empty: &Html,
+    ) -> Html {
         self.sort(table, &mut all);
         table.draw_with_links(&all, empty, &|head| self.sort_link(head))
     }
@@ -139,8 +139,8 @@ impl ListAddress {
         &self,
         table: &ConsoleTable<'_, T>,
         page: &List<T>,
-        empty: &Markup,
-    ) -> Markup {
+        empty: &Html,
+    ) -> Html {
         html! {
             (table.draw_with_links(&page.items, empty, &|head| self.sort_link(head)))
             (next_page_link(&self.path(), page.next.as_deref()))

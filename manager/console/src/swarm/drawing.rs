@@ -6,7 +6,7 @@ use darner_api::pulls::views::duration_text;
 use darner_manager::sort;
 use darner_proto::amounts::SourceBytes;
 use darner_proto_reports::pulls::PullOutcome;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::model::{PullingNode, SwarmRollout, UpstreamReading, from_seeds, sum};
 use crate::icons::Icon;
@@ -48,7 +48,7 @@ impl ArrowScale {
         THINNEST_ARROW + text::hundredths(amount, self.max) * ARROW_RANGE / 100
     }
 
-    fn line(self, amount: u64, path: &str) -> Markup {
+    fn line(self, amount: u64, path: &str) -> Html {
         html! {
             path.pipe d=(path) stroke-width=(self.width(amount)) {}
             path.pulse d=(path) stroke-width=(self.width(amount).div_ceil(2)) {}
@@ -56,7 +56,7 @@ impl ArrowScale {
     }
 
     /// The head for a line that ends at the origin and runs to the right, before `transform`.
-    fn head(self, amount: u64, transform: &str) -> Markup {
+    fn head(self, amount: u64, transform: &str) -> Html {
         let half = self.width(amount) / 2 + 4;
         html! { path.part transform=(transform) d={ "M0 -" (half) "L10 0L0 " (half) "z" } {} }
     }
@@ -82,7 +82,7 @@ fn parts(bytes: SourceBytes) -> impl Iterator<Item = BarPart> {
     })
 }
 
-pub(super) fn placeholder() -> Markup {
+pub(super) fn placeholder() -> Html {
     html! {
         section.card.swarm.unused aria-label="Rollout" {
             p.sketch { (Icon::Registry) (Icon::Arrow) (Icon::Seed) (Icon::Arrow) (Icon::Swarm) }
@@ -92,7 +92,7 @@ pub(super) fn placeholder() -> Markup {
     }
 }
 
-pub(super) fn rollout(rollout: &SwarmRollout, reading: UpstreamReading) -> Markup {
+pub(super) fn rollout(rollout: &SwarmRollout, reading: UpstreamReading) -> Html {
     let is_rate = rollout.is_running();
     let amount: fn(&PullingNode) -> SourceBytes = if is_rate {
         |it| it.rates
@@ -149,7 +149,7 @@ pub(super) fn rollout(rollout: &SwarmRollout, reading: UpstreamReading) -> Marku
     }
 }
 
-fn heading(rollout: &SwarmRollout) -> Markup {
+fn heading(rollout: &SwarmRollout) -> Html {
     let at_least = if rollout.is_partial { "at least " } else { "" };
     let took = format!(
         "{at_least}{}",
@@ -217,7 +217,7 @@ fn tally<'a>(nodes: impl Iterator<Item = &'a PullingNode>, rollout: &SwarmRollou
 }
 
 /// The arrow from the registry down to the seeds.
-fn feed(amount: u64, scale: ArrowScale) -> Markup {
+fn feed(amount: u64, scale: ArrowScale) -> Html {
     html! {
         p.feed.still[amount == 0] {
             svg.of-registry width="24" height="48" aria-hidden="true" {
@@ -228,7 +228,7 @@ fn feed(amount: u64, scale: ArrowScale) -> Markup {
     }
 }
 
-fn seeds(rollout: &SwarmRollout) -> Markup {
+fn seeds(rollout: &SwarmRollout) -> Html {
     let size = rollout.nodes().map(|it| it.size_bytes).max().unwrap_or(0);
     let bytes = rollout.through_seeds(|it| it.bytes).min(size);
     html! {
@@ -246,7 +246,7 @@ fn seeds(rollout: &SwarmRollout) -> Markup {
 
 /// The arrows from the registry and the seeds to the zones, whose rows have equal heights. The
 /// lines stretch with the page; their heads and labels do not.
-fn fan(inflows: &[SourceBytes], scale: ArrowScale) -> Markup {
+fn fan(inflows: &[SourceBytes], scale: ArrowScale) -> Html {
     let arrows = inflows.iter().enumerate().flat_map(|(row, inflow)| {
         let y = |within: usize| (row * 100 + within) / inflows.len();
         [
@@ -276,7 +276,7 @@ fn fan(inflows: &[SourceBytes], scale: ArrowScale) -> Markup {
 
 /// A loop for what a zone's nodes send to each other, and an arrow for what they get from other
 /// zones.
-fn peer_arrows(inflow: SourceBytes, scale: ArrowScale) -> Markup {
+fn peer_arrows(inflow: SourceBytes, scale: ArrowScale) -> Html {
     let arrows = [
         (
             Traffic::Peer,
@@ -312,7 +312,7 @@ fn peer_arrows(inflow: SourceBytes, scale: ArrowScale) -> Markup {
 }
 
 /// Some of a rollout's nodes.
-fn node_group(nodes: &[PullingNode], rollout: &SwarmRollout) -> Markup {
+fn node_group(nodes: &[PullingNode], rollout: &SwarmRollout) -> Html {
     let count = rollout.nodes().count();
     if count <= MAX_NAMED {
         return html! { ul.tiles { @for node in nodes { li { (tile(node)) } } } };
@@ -333,7 +333,7 @@ fn lead(node: &PullingNode) -> (bool, u64) {
 }
 
 /// A ring that fills up in the colours of the node's sources.
-fn tile(node: &PullingNode) -> Markup {
+fn tile(node: &PullingNode) -> Html {
     let arcs = parts(node.bytes).scan(0_u64, |bytes, part| {
         let from = text::hundredths(*bytes, node.size_bytes);
         *bytes = bytes.saturating_add(part.value);
@@ -358,7 +358,7 @@ fn tile(node: &PullingNode) -> Markup {
     }
 }
 
-fn laggards(rollout: &SwarmRollout, count: usize) -> Markup {
+fn laggards(rollout: &SwarmRollout, count: usize) -> Html {
     let mut nodes = Vec::from_iter(
         rollout
             .nodes()

@@ -18,9 +18,9 @@
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states
 //! how it differs.
 //!
-//! The library `oci-distribution` (now `oci-client`) provides types, and sends no request. Its
-//! version 0.18 follows any redirect and bounds no body, not even that of a blob's refusal. It also
-//! takes challenges only from `/v2/`, lacks identity tokens, and reads one page of referrers.
+//! The library `oci-distribution` (now `oci-client`) sends no request for a mirror or for `darner
+//! pull`. Its version 0.20 reads manifests, tokens and refusals without a bound, and lacks identity
+//! tokens. Its errors also drop a refusal's headers, such as the challenge and `Retry-After`.
 
 mod body;
 mod budget;
