@@ -106,6 +106,11 @@ pub enum AuthorityRefusal {
         "the certificates of this node were revoked after its join token was created; create another with `darner manager token create`"
     )]
     NodeRevoked,
+    /// The pod runs on the Kubernetes Node that was revoked.
+    #[error(
+        "this pod's Node was revoked; to admit it again, delete the Node and restart its kubelet"
+    )]
+    KubernetesNodeRevoked,
     /// Another process has joined with this role and node id.
     #[error(
         "another process has joined with this role and [node] id since this token was created: give this one another id, or create another token for it with `darner manager token create`"
@@ -229,10 +234,13 @@ impl AuthorityState {
     /// one-time token to join again.
     pub fn admit(&mut self, id: &HostId, node_uid: Option<&str>) -> Result<(), AuthorityRefusal> {
         let revoked_node = self.revoked_nodes.get(id.as_str());
-        let is_later_node =
-            node_uid.is_some() && revoked_node.is_some_and(|uid| uid.as_deref() != node_uid);
-        if self.revoked.contains_key(id.as_str()) && !is_later_node {
-            return Err(AuthorityRefusal::NodeRevoked);
+        if self.revoked.contains_key(id.as_str()) {
+            let Some((node_uid, revoked_uid)) = node_uid.zip(revoked_node) else {
+                return Err(AuthorityRefusal::NodeRevoked);
+            };
+            if revoked_uid.as_deref() == Some(node_uid) {
+                return Err(AuthorityRefusal::KubernetesNodeRevoked);
+            }
         }
         // Not listed one by one: whole clusters join at once with a standing token, and each entry
         // would rewrite the document.

@@ -215,7 +215,7 @@ fn token_remedy(role: Role, settings: &Settings) -> String {
         Some(path) => format!("write a new token ({create}) to {}", path.display()),
         None if settings.identity.pod_token_file.is_some() => {
             format!(
-                "see the manager's log; a revoked node needs a new token ({create}) in [identity] token_file"
+                "see the manager's log; if it was revoked, register its Node again, or put a new token ({create}) in [identity] token_file"
             )
         }
         None => format!("stop this process, and run darner join with a new token ({create})"),

@@ -109,7 +109,9 @@ impl MockCluster {
     async fn admits(&self, token: &str) -> bool {
         match self.join(token).await {
             Ok(_) => true,
-            Err(ClusterAuthorityError::Refused(AuthorityRefusal::NodeRevoked)) => false,
+            Err(ClusterAuthorityError::Refused(
+                AuthorityRefusal::NodeRevoked | AuthorityRefusal::KubernetesNodeRevoked,
+            )) => false,
             Err(other) => panic!("{other:?}"),
         }
     }
@@ -152,6 +154,8 @@ async fn a_revocation_is_for_the_node_that_the_machine_has_registered_last() {
     cluster.set_node(NodeListing::Uid("second"));
     cluster.revoke().await;
     assert!(!cluster.admits("second").await && !cluster.admits("first").await);
+    let refusal = cluster.join("second").await.unwrap_err().to_string();
+    assert!(refusal.contains("delete the Node"), "{refusal}");
 }
 
 #[tokio::test]
