@@ -38,13 +38,15 @@ platformAssignsUsers: false
 #   username: robot                      # nodes download with this account; clients still need their own
 #   password: { secret: registry-login, key: password }
 #   credentials: { secret: pull-secret, key: .dockerconfigjson }    # in place of username and password
+# - name: docker.io                      # a built-in registry needs no url
+#   mirrors: [https://harbor.example/v2/hubproxy]    # caches, which get the logins of `credentials` that name them
 # - name: acme.azurecr.io                # ECR, Artifact Registry and ACR need an entry only for settings like these
 #   cloud_identity: true                 # logs in as the pod or the node; see serviceAccount below
 #   open_repositories: [team/app]        # every client of the nodes may read these, with this entry's credentials
 # - name: "*.dkr.ecr.us-east-1.amazonaws.com"  # all registries that match, each at https://<its name>
 #   private: true                              # they may have addresses of private networks
 #   keep_private_on_node: true                 # nodes do not share their private images
-# An entry also takes mirrors, token_service, tag_stale, keep_removed, public_registry and credential_helper:
+# An entry also takes token_service, tag_stale, keep_removed, public_registry and credential_helper:
 # docs/reference/settings.md.
 upstreams: []
 # Mirrors also serve registries that are neither built in nor in `upstreams`.

@@ -5,6 +5,7 @@ extraObjects:
   - { apiVersion: v1, kind: ConfigMap, metadata: { name: "{{ .Release.Name }}-extra" }, data: { NO_COLOR: "1" } }
 upstreams:
   - { name: registry.example.com, url: "https://registry.example.com", tag_stale: 1h30m, keep_removed: 7 days }
+  - { name: docker.io, mirrors: ["https://harbor.example/v2/hubproxy"] }
 scheduler:
   labels: { tier: control }
   annotations: { example.com/reload: "true" }

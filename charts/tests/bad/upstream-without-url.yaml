@@ -1,3 +1,3 @@
-# refused: at '/upstreams/0': missing property 'url'
+# refused: url is missing, and registry.example.com is not built in
 upstreams:
   - name: registry.example.com
