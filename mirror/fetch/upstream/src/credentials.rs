@@ -45,9 +45,10 @@ const HELPER_PREFIX: &str = "docker-credential-";
 /// The user name that a helper returns when the secret is a refresh token.
 const TOKEN_USER: &str = "<token>";
 /// What the credentials of Docker Hub are kept under.
-const HUB: &str = "docker.io";
-pub(crate) const HUB_HOSTS: [&str; 3] = ["index.docker.io", "docker.io", "registry-1.docker.io"];
-const HUB_SERVER: &str = "https://index.docker.io/v1/";
+const DOCKER_HUB: &str = "docker.io";
+pub(crate) const DOCKER_HUB_NAMES: [&str; 3] =
+    ["index.docker.io", "docker.io", "registry-1.docker.io"];
+const DOCKER_HUB_SERVER: &str = "https://index.docker.io/v1/";
 
 /// Where the credentials of one registry come from.
 #[derive(Debug, Default)]
@@ -180,7 +181,10 @@ pub async fn password_in(
     repository: &Repository,
 ) -> std::io::Result<Option<(String, Secret)>> {
     let (hosts, server) = match repository.registry.as_str() {
-        HUB => (HUB_HOSTS.map(str::to_owned).to_vec(), HUB_SERVER),
+        DOCKER_HUB => (
+            DOCKER_HUB_NAMES.map(str::to_owned).to_vec(),
+            DOCKER_HUB_SERVER,
+        ),
         host => (vec![host.to_owned()], host),
     };
     let keyring = Keyring {
@@ -246,8 +250,11 @@ pub fn credentials_warning(upstream: &UpstreamSettings) -> Option<String> {
 /// The names whose credentials may be sent to `origin`, and the server name for credential helpers.
 fn hosts(settings: &UpstreamSettings, origin: &RegistryOrigin) -> (Vec<String>, String) {
     let name = settings.name.as_str();
-    if name == HUB && origin.is_known_as(&HUB_HOSTS) {
-        return (HUB_HOSTS.map(str::to_owned).to_vec(), HUB_SERVER.to_owned());
+    if name == DOCKER_HUB && origin.is_known_as(&DOCKER_HUB_NAMES) {
+        return (
+            DOCKER_HUB_NAMES.map(str::to_owned).to_vec(),
+            DOCKER_HUB_SERVER.to_owned(),
+        );
     }
     let server = origin.host_and_port();
     let mut hosts = vec![server.clone()];

@@ -8,7 +8,7 @@ use darner_proto::name::{RegistryName, Repository};
 use darner_proto_reports::outage::knowledge::KnownManifest;
 
 use super::Upstream;
-use crate::credentials::HUB_HOSTS;
+use crate::credentials::DOCKER_HUB_NAMES;
 use crate::endpoint::Endpoint;
 
 impl Upstream {
@@ -45,7 +45,7 @@ impl Upstream {
 impl Endpoint {
     /// A manifest that is public there, whatever the cluster has pulled.
     pub(crate) fn built_in_manifest(&self) -> Option<KnownManifest> {
-        if !self.transport.origin.is_known_as(&HUB_HOSTS) {
+        if !self.transport.origin.is_known_as(&DOCKER_HUB_NAMES) {
             return None;
         }
         Some(KnownManifest {
