@@ -35,16 +35,6 @@ def gathered(cargo_about: Path) -> dict[str, Any]:
         return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
 
-def own_licence(report: dict[str, Any]) -> str:
-    """Darner's notice, and the whole text of its licence, of which section 4 gives each recipient a copy."""
-    (text,) = (
-        licence["text"]
-        for licence in report["licenses"]
-        if any(user["crate"]["name"] == "darner" for user in licence["used_by"])
-    )
-    return f"{(WORKSPACE / 'LICENSE').read_text()}\n{text.strip()}\n"
-
-
 def notices(report: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Each text, with the software that it is for."""
     for licence in report["licenses"]:
@@ -70,7 +60,7 @@ def main() -> None:
     if arguments.musl:
         texts.append(("musl", arguments.musl.read_text()))
     arguments.directory.mkdir(exist_ok=True)
-    (arguments.directory / "copyright").write_text(own_licence(report))
+    (arguments.directory / "copyright").write_text((WORKSPACE / "LICENSE").read_text())
     with (arguments.directory / "third-party-notices").open("w") as file:
         print(HEADING, file=file)
         for software, text in texts:
