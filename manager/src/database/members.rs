@@ -1,5 +1,5 @@
-//! The members as rows: those that this manager hears, and those that other managers over the same
-//! database hear.
+//! The members as rows: those that report to this manager, and those that report to other managers
+//! over the same database.
 //!
 //! The rows follow [`MembershipSnapshot`]s: [`StoredMembers::write`] writes the difference between
 //! the stored and the given one, so a failed write is retried with whatever is current by then. A

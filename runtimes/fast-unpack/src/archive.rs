@@ -296,11 +296,12 @@ fn is_ambiguous_header(block: &[u8; BLOCK]) -> bool {
         b'3' | b'4' => &[100, 108, 116, 124, 136, 329, 337],
         _ => &[100, 108, 116, 124, 136],
     };
-    block[156] == 0
-        || block[100] == 0x80
-        || block[262] == b' ' && block[345] != 0
-        || block[500..] != [0; 12]
-        || !numbers.iter().copied().all(begins_number)
+    let lacks_type = block[156] == 0;
+    let has_binary_mode = block[100] == 0x80;
+    let has_gnu_times = block[262] == b' ' && block[345] != 0;
+    let has_last_bytes = block[500..] != [0; 12];
+    let has_odd_number = !numbers.iter().copied().all(begins_number);
+    lacks_type || has_binary_mode || has_gnu_times || has_last_bytes || has_odd_number
 }
 
 /// The checksum's own field counts as spaces.

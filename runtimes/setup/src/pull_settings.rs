@@ -156,9 +156,11 @@ pub(crate) fn allows_fast_unpack(host: &HostRoot) -> bool {
                 .filter(|it| !it.is_empty())
                 .all(|it| it == snapshotter)
         };
+        let has_known_snapshotter =
+            all_are("overlayfs") || all_are("erofs") && unusual_erofs_setting(&files).is_none();
         !files.is_cri_disabled()
             && !is_set(&files, "enable_selinux")
-            && (all_are("overlayfs") || all_are("erofs") && unusual_erofs_setting(&files).is_none())
+            && has_known_snapshotter
             && lowest_slots(&files) > 1
     })
 }

@@ -145,19 +145,17 @@ impl PullFilter {
     fn matches(&self, pull: &PullView) -> bool {
         let (name, record) = (pull.name.to_lowercase(), &pull.record);
         let is_named = |parts: &[String; 2]| parts.iter().any(|part| name.contains(part));
-        self.names.as_ref().is_none_or(is_named)
-            && self
-                .node
-                .as_ref()
-                .is_none_or(|id| id.as_str().eq_ignore_ascii_case(&pull.node))
-            && self
-                .ids
-                .is_none_or(|[first, last]| (first..=last).contains(&record.id))
-            && self.outcome.is_none_or(|outcome| outcome == record.outcome)
-            && !(self.omits_checks && is_check(record))
-            && self.since_ms.is_none_or(|ms| record.started_ms >= ms)
-            && self.until_ms.is_none_or(|ms| record.started_ms < ms)
-            && self.after.is_none_or(|after| self.sort_key(record) < after)
+        let is_its_node = |id: &HostId| id.as_str().eq_ignore_ascii_case(&pull.node);
+        let has_its_id = |[first, last]: [_; 2]| (first..=last).contains(&record.id);
+        let is_selected = self.names.as_ref().is_none_or(is_named)
+            && self.node.as_ref().is_none_or(is_its_node)
+            && self.ids.is_none_or(has_its_id);
+        let is_of_kind = self.outcome.is_none_or(|outcome| outcome == record.outcome)
+            && !(self.omits_checks && is_check(record));
+        let is_in_period = self.since_ms.is_none_or(|ms| record.started_ms >= ms)
+            && self.until_ms.is_none_or(|ms| record.started_ms < ms);
+        let is_on_page = self.after.is_none_or(|after| self.sort_key(record) < after);
+        is_selected && is_of_kind && is_in_period && is_on_page
     }
 
     pub fn sort_key(&self, record: &PullRecord) -> (u64, PullId) {

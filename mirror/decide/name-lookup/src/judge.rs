@@ -1,9 +1,8 @@
-//! Decides what a registry's refusal means. Nothing else withdraws a name, or takes a refusal for a
-//! failure.
+//! Decides what a registry's refusal means. Nothing else withdraws a name.
 //!
 //! A registry that is down may still refuse: a gateway without a route responds with 404, and
-//! Harbor without its database with
-//! 401. Only the [probe](Upstream::probe) tells that from an answer.
+//! Harbor without its database with 401. Only the [probe](Upstream::probe) tells that from an
+//! answer.
 
 use darner_mirror_upstream::{
     DownCause, PrivateOpening, RegistryHealth, Upstream, UpstreamRefusal, serves_models,

@@ -1,5 +1,6 @@
-//! Which bytes of a blob are its sample. The choice depends on the bytes alone, so that a node
-//! which reads them from the registry and one which holds the blob agree. Pure.
+//! Chooses a private blob's *sample*: the few bytes by which a node shows that the registry has
+//! given it access. The choice depends on the bytes alone, so that a node which reads them from the
+//! registry and one which holds the blob agree. Pure.
 //!
 //! The end comes first: in a compressed layer it depends on all that precedes it. A window that is
 //! mostly padding could be guessed, and is skipped.

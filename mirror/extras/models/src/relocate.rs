@@ -1,5 +1,5 @@
-//! Keeps the meaning of the hub's own responses at the mirror's address. Nothing else in them
-//! changes. Pure.
+//! Rewrites the links and errors in the hub's responses, so that they work for a client of the
+//! mirror. Pure.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use darner_proto::hub::HubKind;

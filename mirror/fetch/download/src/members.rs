@@ -1,5 +1,5 @@
-//! Which download is this node's member in each swarm. Schedulers and peers know only one for each
-//! task.
+//! A node may run several downloads of one blob, but schedulers and peers know only one. This
+//! decides which.
 //!
 //! A download into the store replaces a window, whose client then reads from the store. A window
 //! replaces only one whose client has gone.

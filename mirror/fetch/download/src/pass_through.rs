@@ -385,14 +385,14 @@ impl PassThrough {
             digest,
             ..
         } = &self.request;
-        matches!(
+        let is_shared = matches!(
             reason,
             PassThroughReason::NoCopy | PassThroughReason::NoRoom
-        ) && !matches!(scope, DownloadScope::Node)
-            && range.end == *size
-            && (range.start == 0 || range.end - range.start > SMALL_CONTENT)
-            && !self.is_part()
-            && !self.downloads.inner.mismatched.lock().contains(digest)
+        ) && !matches!(scope, DownloadScope::Node);
+        let is_whole_or_long_rest =
+            range.end == *size && (range.start == 0 || range.end - range.start > SMALL_CONTENT);
+        let has_mismatched = || self.downloads.inner.mismatched.lock().contains(digest);
+        is_shared && is_whole_or_long_rest && !self.is_part() && !has_mismatched()
     }
 
     async fn start(

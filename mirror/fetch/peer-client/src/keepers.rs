@@ -183,12 +183,14 @@ impl SchedulerSelector {
 
     /// Whether anything waits for a tick; if not, ticks can be skipped.
     pub fn waits(&self) -> bool {
-        let mut dropped = self.keepers.iter();
-        self.stale
-            || self.is_ready_to_report()
-            || (self.connected.is_empty() && self.failover_in > 0)
-            || (self.uses_keepers && self.connect_ticks_left > 0)
-            || dropped.any(|(id, keeper)| !self.members.contains_key(id) && keeper.grace_left > 0)
+        let awaits_failover = self.connected.is_empty() && self.failover_in > 0;
+        let is_connecting = self.uses_keepers && self.connect_ticks_left > 0;
+        let has_keeper_in_grace = self
+            .keepers
+            .iter()
+            .any(|(id, keeper)| !self.members.contains_key(id) && keeper.grace_left > 0);
+        let has_timer = awaits_failover || is_connecting || has_keeper_in_grace;
+        self.stale || self.is_ready_to_report() || has_timer
     }
 
     fn tick(&mut self) {

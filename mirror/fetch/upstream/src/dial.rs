@@ -253,16 +253,15 @@ pub(super) fn zone(address: IpAddr) -> Zone {
 
 fn zone_v4(address: Ipv4Addr) -> Zone {
     let [a, b, c, _] = address.octets();
+    let is_carrier_nat = a == 100 && b & 0xc0 == 64;
+    let is_for_benchmarks = a == 198 && b & 0xfe == 18;
+    let is_reserved = a >= 240 && !address.is_broadcast();
     if METADATA_SERVICES.contains(&IpAddr::V4(address)) {
         Zone::Special
     } else if address.is_loopback() || address.is_unspecified() {
         // Linux connects to itself at 0.0.0.0.
         Zone::Loopback
-    } else if address.is_private()
-        || (a == 100 && (b & 0xc0) == 64)
-        || (a == 198 && b & 0xfe == 18)
-        || (a >= 240 && !address.is_broadcast())
-    {
+    } else if address.is_private() || is_carrier_nat || is_for_benchmarks || is_reserved {
         Zone::Private
     } else if a == 0 || a >= 224 || address.is_link_local() || (a, b, c) == (192, 0, 0) {
         Zone::Special

@@ -157,11 +157,14 @@ impl ResolveCall<'_> {
         let was_challenged =
             facts.view != ClientView::Anonymous && self.upstream.challenges(&repository.name).await;
         // A record does not tell how its answer was got.
-        let needed_token = is_runtime
-            && facts.issues_tokens
-            && self.is_tag()
-            && self.upstream.tag_ttl().is_zero()
-            && matches!(&answer, LookupAnswer::Found(found) if !found.unchallenged && u128::from(found.age_ms) <= began_at.elapsed().as_millis() + 1);
+        let is_fresh = |age_ms| u128::from(age_ms) <= began_at.elapsed().as_millis() + 1;
+        let was_just_challenged = matches!(
+            &answer,
+            LookupAnswer::Found(found) if !found.unchallenged && is_fresh(found.age_ms)
+        );
+        let is_uncached_tag = self.is_tag() && self.upstream.tag_ttl().is_zero();
+        let needed_token =
+            is_runtime && facts.issues_tokens && is_uncached_tag && was_just_challenged;
         if needed_token && !facts.is_same_for_all {
             self.upstream.expect_token_challenge(&repository.name).await;
         }

@@ -1,4 +1,4 @@
-//! Tells the schedulers under which [`keys`] this node has something to say in an outage.
+//! Announces the [`keys`] under which other nodes find this node in an outage.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reads what the [rules](super::holder) let this node give out.
+//! Reads the tags and content that this node [may give](super::holder) to others in an outage.
 //!
 //! Content and digests need this node's verdict that the registry is down. What keeps another node
 //! from serving an image does not: that node may lack a route to a registry that works.

@@ -389,12 +389,13 @@ impl OtherNodes {
                 !self.find_holders(repository, target).await.0.is_empty()
             }
         };
-        records.has_record(repository, target)
-            || is_of_repository && records.store.public_since(repository).is_some()
-            || asks_cluster
-                && timeout(timeouts::HOLDER_SEARCH, is_announced)
-                    .await
-                    .unwrap_or(true)
+        let is_known_here = records.has_record(repository, target)
+            || is_of_repository && records.store.public_since(repository).is_some();
+        if is_known_here || !asks_cluster {
+            return is_known_here;
+        }
+        let found = timeout(timeouts::HOLDER_SEARCH, is_announced).await;
+        found.unwrap_or(true)
     }
 
     /// Answers another node from this node's records of a digest.

@@ -36,10 +36,12 @@ impl Records {
             return RefusalKind::NotFound;
         }
         // With `keep_removed`, the withdrawal of one name has no effect.
+        let may_have_turned_private = was_served
+            && (refusal.status == StatusCode::FORBIDDEN || self.keeps_removed(repository));
+        let is_refused_together = RefusalGroup::of(repository).is_some();
         let is_of_repository = refusal.status == StatusCode::UNAUTHORIZED
-            || was_served
-                && (refusal.status == StatusCode::FORBIDDEN || self.keeps_removed(repository))
-            || RefusalGroup::of(repository).is_some()
+            || may_have_turned_private
+            || is_refused_together
             || self.store.withdrawn_at(repository, None).is_some();
         if is_of_repository {
             RefusalKind::Repository

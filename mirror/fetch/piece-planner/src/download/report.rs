@@ -88,14 +88,10 @@ impl ProgressReporter {
         } = status;
         let window = core.window_position();
         let upstream_ranges = ranged.filter(|_| !self.ranged_sent);
-        if self.gained.is_empty()
-            && self.upstream_bytes == 0
-            && upstream_ranges.is_none()
-            && wait.is_none()
-            && !is_complaint
-            && stuck_at.is_none()
-            && window == self.window
-        {
+        let has_progressed =
+            !self.gained.is_empty() || self.upstream_bytes > 0 || window != self.window;
+        let has_trouble = wait.is_some() || is_complaint || stuck_at.is_some();
+        if !has_progressed && !has_trouble && upstream_ranges.is_none() {
             return;
         }
         let progress = Progress {

@@ -136,13 +136,11 @@ impl UpstreamReader {
         };
         let parallel = self.parallel_reads(core);
         let most = (parallel + MAX_OVERLAPPING).min(MAX_PARALLEL_READS);
-        if self.ranged != Some(true)
-            || self.awaits_probe()
-            || core.is_guest()
-            || core.demand.is_low_priority(core.now)
-            || self.reads.len() >= most.min(self.most_reads(core))
-            || self.awaits_responses()
-        {
+        let takes_ranges = self.ranged == Some(true) && !self.awaits_probe();
+        let gives_way = core.is_guest() || core.demand.is_low_priority(core.now);
+        let is_busy =
+            || self.reads.len() >= most.min(self.most_reads(core)) || self.awaits_responses();
+        if !takes_ranges || gives_way || is_busy() {
             return false;
         }
         if self.later_requests == LaterRequests::AtStorage && self.reads_to_the_end() {
