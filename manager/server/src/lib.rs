@@ -41,7 +41,7 @@ use darner_service_identity::listener::Listener;
 use darner_service_identity::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity};
 use darner_service_settings::config::StartFault;
 use darner_service_settings::{ManagerSettings, Settings};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use tokio_util::sync::CancellationToken;
 
 #[cfg(test)]
@@ -288,6 +288,8 @@ impl ManagerInstance {
             Some(tls) => ApiListener::Tls(tls.listen(self.api, shutdown)),
             None => ApiListener::Plain(self.api),
         };
+        // These tasks still write while the process stops, so the database closes after them.
+        let mut writers = Vec::new();
         let pages = darner_manager_console::router(&served);
         for listener in [api]
             .into_iter()
@@ -295,10 +297,10 @@ impl ManagerInstance {
         {
             // The metrics have only a weak reference.
             let (served, pages) = (served.clone(), pages.clone());
-            shutdown.spawn(async move { web::serve(listener, Api::clone(&served), pages).await });
+            let serving = async move { web::serve(listener, Api::clone(&served), pages).await };
+            writers.push(shutdown.spawn(serving));
         }
         shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
-        shutdown.spawn(served.jobs.clone().run(shutdown.clone()));
         shutdown.spawn(
             served
                 .counters
@@ -309,14 +311,23 @@ impl ManagerInstance {
             shutdown.spawn(file.run(shutdown.clone()));
         }
         shutdown.spawn(served.images.clone().run(members.clone(), shutdown.clone()));
-        let (images, database) = (served.images.clone(), served.database.clone());
-        shutdown.spawn(images.sync_privacy(database, shutdown.clone()));
         shutdown.spawn(served.removals.clone().run(shutdown.clone()));
-        shutdown.spawn(self.pulls_writer.run(served_all.clone()));
-        shutdown.spawn(
-            self.members_writer
-                .run(members.clone(), served_all, shutdown.clone()),
-        );
+        let (images, database) = (served.images.clone(), served.database.clone());
+        let privacy = images.sync_privacy(database.clone(), served_all.clone(), shutdown.clone());
+        writers.extend([
+            shutdown.spawn(served.jobs.clone().run(shutdown.clone())),
+            shutdown.spawn(privacy),
+            shutdown.spawn(self.pulls_writer.run(served_all.clone())),
+            shutdown.spawn(
+                self.members_writer
+                    .run(members.clone(), served_all, shutdown.clone()),
+            ),
+        ]);
+        let cancelled = shutdown.cancellation();
+        shutdown.spawn(cancelled.run_until_cancelled_owned(async move {
+            join_all(writers).await;
+            database.close().await;
+        }));
         let (part, ending) = (self.part, shutdown.clone());
         part.ready();
         shutdown.spawn(async move {

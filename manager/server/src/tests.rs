@@ -10,6 +10,8 @@ use darner_api::clusters::{ClusterSettings, MemberRule, NodeRules};
 use darner_manager::clusters::Clusters;
 use darner_manager::clusters::passwords::RegistryPasswords;
 use darner_manager::database::named::NamedChange;
+use darner_manager::images::ImageCatalogHandle;
+use darner_manager::testing::images::{full_report, held, node};
 use darner_proto::PROTOCOL;
 use darner_proto::id::{Host, Role};
 use darner_proto::wire::manager_client::ManagerClient;
@@ -59,6 +61,7 @@ struct RunningManager {
     health: ProcessHealth,
     metrics: MetricsRegistry,
     clusters: Clusters,
+    images: ImageCatalogHandle,
     shutdown: ProcessShutdown,
 }
 
@@ -80,6 +83,7 @@ impl RunningManager {
         };
         let link = manager.setup_link();
         let clusters = manager.served.clusters.clone();
+        let images = manager.served.images.clone();
         manager.serve();
         let saved = data_dir.join("cookie");
         if let Some(link) = link {
@@ -93,6 +97,7 @@ impl RunningManager {
             health,
             metrics,
             clusters,
+            images,
             shutdown,
         }
     }
@@ -467,6 +472,27 @@ async fn a_restart_with_its_database_is_not_noticed() {
     let after = mirror.wait_for_members(&["s"], &["seed", "seed-2"]).await;
     assert!(after.version > before.version);
     manager.stop().await;
+}
+
+#[tokio::test]
+async fn what_a_manager_learns_just_before_it_stops_is_stored() {
+    const RESTARTS: i64 = 10;
+    let dir = tempfile::tempdir().unwrap();
+    for round in 0..RESTARTS {
+        let manager = RunningManager::start(dir.path(), loopback(0)).await;
+        let private = held("image", &format!("team/app-{round}"), true, &[]);
+        let report = full_report(vec![private], Vec::new());
+        manager.images.report(&node("a"), report);
+        manager.stop().await;
+    }
+    let file = dir.path().join("manager.db");
+    let options = sqlx::sqlite::SqliteConnectOptions::new().filename(file);
+    let count = sqlx::query_scalar("SELECT COUNT(*) FROM repository_privacy");
+    let stored: i64 = count
+        .fetch_one(&mut options.connect().await.unwrap())
+        .await
+        .unwrap();
+    assert_eq!(stored, RESTARTS);
 }
 
 #[tokio::test]

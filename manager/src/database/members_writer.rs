@@ -64,7 +64,6 @@ impl MembersWriter {
         let finished = cancelled.run_until_cancelled(async {
             served.run_until_cancelled(self.follow(&members)).await;
             self.write(&members).await;
-            self.database.close().await;
         });
         if finished.await.is_none() {
             tracing::warn!(

@@ -7,6 +7,7 @@ use std::time::Duration;
 use darner_service::shutdown::ProcessShutdown;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
+use tokio_util::sync::CancellationToken;
 
 use super::ImageCatalogHandle;
 use super::privacy::PrivacyTimes;
@@ -66,8 +67,14 @@ impl ImageCatalogHandle {
         Ok(())
     }
 
-    /// Runs until the process drains.
-    pub async fn sync_privacy(self, database: ManagerDatabase, shutdown: ProcessShutdown) {
+    /// Runs until the process drains, and saves once more when `served_all` says that no report can
+    /// follow.
+    pub async fn sync_privacy(
+        self,
+        database: ManagerDatabase,
+        served_all: CancellationToken,
+        shutdown: ProcessShutdown,
+    ) {
         // Times only grow, so their sum shows whether any has changed.
         let sql = "SELECT CAST(COALESCE(SUM(private_ms + public_ms), 0) AS BIGINT) FROM repository_privacy";
         let loaded_sum = AtomicI64::new(0);
@@ -84,6 +91,7 @@ impl ImageCatalogHandle {
         };
         let message = "the list of private repositories cannot be stored or read";
         poll_every(&database, INTERVAL, &shutdown, message, sync).await;
+        served_all.cancelled().await;
         // After a failure, the nodes' next reports have most of it again.
         let _ = tokio::time::timeout(INTERVAL, self.save_privacy(&database)).await;
     }
