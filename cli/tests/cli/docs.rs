@@ -183,7 +183,7 @@ fn tests_named_in_commands_exist() {
     for filter in filters {
         let mut search = std::process::Command::new("grep");
         search.args(["-rqE", "--include=*.rs", &format!(r"(fn|mod) \w*{filter}")]);
-        let found = search.args(["e2e/tests", "cli/tests", "manager/src", "service/src"]);
+        let found = search.args(["e2e/tests", "cli/tests", "manager", "service"]);
         let found = found.current_dir(workspace()).status().unwrap();
         assert!(found.success(), "no test matches {filter}");
     }

@@ -236,7 +236,9 @@ fn dependencies(member: &str) -> Result<Vec<String>> {
     let root = root_manifest()?;
     let own: toml::Table = read(&machine::workspace().join(member).join("Cargo.toml"))?.parse()?;
     let names = own["dependencies"].as_table().context("no dependencies")?;
-    let folders = names.keys().filter_map(|name| {
+    // The optional ones are for tests and for the OpenAPI document.
+    let required = names.iter().filter(|(_, it)| it.get("optional").is_none());
+    let folders = required.filter_map(|(name, _)| {
         root["workspace"]["dependencies"]
             .get(name)?
             .get("path")?

@@ -11,6 +11,7 @@ use url::form_urlencoded;
 
 mod access;
 mod concealed;
+mod pulls;
 
 /// The API together with the pages.
 async fn with_pages(hosts: &[(&str, MemberRole)]) -> ApiFixture {

@@ -2,9 +2,7 @@ use darner_api::pulls::query::{PeriodQuery, PullQuery};
 use darner_api::pulls::views::bar_of;
 use darner_api::users::UserRole;
 use darner_proto::amounts::{ByteSource, SourceBytes};
-use darner_proto_reports::pulls::{
-    DiskUsage, HOUR_MS, ProblemTotal, PullProblem, PullRecord, TrafficTotal,
-};
+use darner_proto_reports::pulls::{DiskUsage, HOUR_MS, ProblemTotal, PullRecord, TrafficTotal};
 use serde_json::{Value, from_value, json};
 
 use super::writer::{MemberReport, PullReportWriter};
@@ -199,42 +197,6 @@ async fn checks_of_tags_are_left_out_on_request() {
 }
 
 #[tokio::test]
-async fn pages_show_why_a_pull_failed_behind_a_flood_of_checks() {
-    let fixture = ApiFixture::with(&[]).await;
-    let mut records = vec![PullRecord {
-        outcome: PullOutcome::Failed,
-        problem: Some(PullProblem::Unavailable),
-        detail: "answered <503>".to_owned(),
-        ..record(1, "r.test/app")
-    }];
-    records.extend((2..200).map(|id| PullRecord {
-        outcome: PullOutcome::Checked,
-        ..record(id, "r.test/app")
-    }));
-    let (mut writer, _) = manager(&fixture.api.database);
-    writer
-        .store(&[report("a", 1, records)], now_ms())
-        .await
-        .unwrap();
-    let token = format!("Bearer {}", fixture.token(UserRole::Viewer));
-    for uri in [
-        "/",
-        "/pulls",
-        "/pulls?sort=duration",
-        "/tasks",
-        "/search?q=app",
-    ] {
-        let (_, text) = fixture
-            .send("GET", uri, &[("authorization", &token)], String::new())
-            .await;
-        assert!(
-            text.contains("no source delivered (answered &lt;503&gt;)"),
-            "{uri}: {text}"
-        );
-    }
-}
-
-#[tokio::test]
 async fn a_pull_runs_until_it_ends_or_its_node_falls_silent() {
     let test_db = TestDatabase::file();
     let (mut writer, history) = manager(&test_db.open().await);
@@ -351,50 +313,6 @@ async fn savings_deduct_every_upstream_read_and_belong_to_their_period() {
             query.period(NOW).unwrap_err().starts_with("since: "),
             "{since}"
         );
-    }
-}
-
-#[tokio::test]
-async fn viewers_get_the_sums_but_no_private_name() {
-    let fixture = ApiFixture::with(&[]).await;
-    let private = PullRecord {
-        private: true,
-        ..record(1, "r.test/merger")
-    };
-    let reports = [report("a", 1, vec![private, record(2, "r.test/app")])];
-    manager(&fixture.api.database)
-        .0
-        .store(&reports, now_ms())
-        .await
-        .unwrap();
-    for role in UserRole::ALL {
-        let token = format!("Bearer {}", fixture.token(role));
-        for uri in ["/", "/tasks", "/search?q=merg"] {
-            let (_, text) = fixture
-                .send("GET", uri, &[("authorization", &token)], String::new())
-                .await;
-            assert_eq!(text.contains("merger"), role != UserRole::Viewer, "{uri}");
-        }
-        for (path, for_all) in [
-            ("/pulls", "r.test/app"),
-            ("/pulls?name=merg", ""),
-            ("/pulls/000000000001", ""),
-            ("/savings", "Saved 16.0 MiB"),
-            ("/nodes/a/disk", "16.0 MiB of images"),
-        ] {
-            for uri in [path.to_owned(), format!("/api/v1{path}")] {
-                let (_, text) = fixture
-                    .send("GET", &uri, &[("authorization", &token)], String::new())
-                    .await;
-                let text = text.replace("<wbr>", "");
-                assert_eq!(
-                    text.contains("merger"),
-                    role != UserRole::Viewer,
-                    "{uri}: {text}"
-                );
-                assert!(text.contains(for_all), "{uri}: {text}");
-            }
-        }
     }
 }
 
@@ -619,20 +537,6 @@ async fn a_repository_that_turned_private_under_0_7_0_is_hidden_after_the_upgrad
         other.report_pulls(&[pull(5, "r.test/opened", true, 1)]);
         other.save_privacy(&database).await.unwrap();
         assert!(shown().await.is_empty());
-    }
-}
-
-#[tokio::test]
-async fn the_search_finds_a_pull_by_its_node_and_by_the_start_of_its_id() {
-    let fixture = ApiFixture::with(&[]).await;
-    let (mut writer, _) = manager(&fixture.api.database);
-    let pulled = report("worker-7", 1, vec![record(0xabcd_ef12_3456, "r.test/app")]);
-    writer.store(&[pulled], now_ms()).await.unwrap();
-    let token = format!("Bearer {}", fixture.token(UserRole::Viewer));
-    for (wanted, is_found) in [("Worker-7", true), ("ABCDEF1", true), ("abcdef2", false)] {
-        let (uri, headers) = (format!("/search?q={wanted}"), [("authorization", &*token)]);
-        let (_, text) = fixture.send("GET", &uri, &headers, String::new()).await;
-        assert_eq!(text.contains("/pulls/abcdef123456"), is_found, "{wanted}");
     }
 }
 

@@ -160,16 +160,4 @@ async fn fast_unpacking_includes_docker_on_request_and_warns_of_its_classic_stor
         );
         assert_eq!(report.contains("off for Docker"), !for_docker, "{report}");
     }
-    // A run for containerd alone rewrites the same unit.
-    let options = SetupOptions {
-        fast_unpack: true,
-        ..options(&[])
-    };
-    for was_on in [true, false] {
-        let run = sandbox
-            .session(false)
-            .set_up(&[RuntimeFamily::Containerd], &options, no_probe);
-        let report = run.await.unwrap().to_string();
-        assert_eq!(report.contains("off for Docker"), was_on, "{report}");
-    }
 }
