@@ -475,24 +475,38 @@ async fn a_restart_with_its_database_is_not_noticed() {
 }
 
 #[tokio::test]
-async fn what_a_manager_learns_just_before_it_stops_is_stored() {
-    const RESTARTS: i64 = 10;
+async fn the_database_stays_open_for_all_that_a_stopping_manager_still_writes() {
     let dir = tempfile::tempdir().unwrap();
-    for round in 0..RESTARTS {
-        let manager = RunningManager::start(dir.path(), loopback(0)).await;
-        let private = held("image", &format!("team/app-{round}"), true, &[]);
-        let report = full_report(vec![private], Vec::new());
-        manager.images.report(&node("a"), report);
-        manager.stop().await;
-    }
+    let manager = RunningManager::start(dir.path(), loopback(0)).await;
+    let body = r#"{"name": "root", "password": "correct horse battery"}"#;
+    let head = format!(
+        "POST /api/v1/session HTTP/1.1\r\nHost: m\r\nExpect: 100-continue\r\n\
+         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut login = TcpStream::connect(manager.api).await.unwrap();
+    login.write_all(head.as_bytes()).await.unwrap();
+    let mut go_on = [0; "HTTP/1.1 100 Continue\r\n\r\n".len()];
+    login.read_exact(&mut go_on).await.unwrap();
+
+    let private = held("image", "team/app", true, &[]);
+    let report = full_report(vec![private], Vec::new());
+    manager.images.report(&node("a"), report);
+    manager.shutdown.drain();
+    // The tasks that have nothing to write end meanwhile.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    login.write_all(body.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    login.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains("set-cookie: "), "{response}");
+    manager.stop().await;
+
     let file = dir.path().join("manager.db");
     let options = sqlx::sqlite::SqliteConnectOptions::new().filename(file);
+    let mut database = options.connect().await.unwrap();
     let count = sqlx::query_scalar("SELECT COUNT(*) FROM repository_privacy");
-    let stored: i64 = count
-        .fetch_one(&mut options.connect().await.unwrap())
-        .await
-        .unwrap();
-    assert_eq!(stored, RESTARTS);
+    let stored: i64 = count.fetch_one(&mut database).await.unwrap();
+    assert_eq!(stored, 1);
 }
 
 #[tokio::test]
