@@ -2,7 +2,9 @@ use darner_api::pulls::query::{PeriodQuery, PullQuery};
 use darner_api::pulls::views::bar_of;
 use darner_api::users::UserRole;
 use darner_proto::amounts::{ByteSource, SourceBytes};
-use darner_proto_reports::pulls::{DiskUsage, HOUR_MS, ProblemTotal, PullRecord, TrafficTotal};
+use darner_proto_reports::pulls::{
+    DiskUsage, HOUR_MS, ProblemTotal, PullProblem, PullRecord, TrafficTotal,
+};
 use serde_json::{Value, from_value, json};
 
 use super::writer::{MemberReport, PullReportWriter};
