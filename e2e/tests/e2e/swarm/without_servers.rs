@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::clients::containerd::Containerd;
 use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::interrupted_pull::wait_for_partial_pull;
-use darner_e2e::cluster::members;
-use darner_e2e::darner::Darner;
+use darner_e2e::cluster::{TestCluster, members, seeds};
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::peers::lookup::MemberQueries;
 use darner_e2e::peers::test_member::TestMember;
 use darner_e2e::registry::upstream::{NAME, TestUpstream};
@@ -121,7 +121,15 @@ mod timed {
     fn lookups_of_held_content_succeed_while_members_leave_and_die() {
         scene::run_alone("members_churn", async |scene| {
             let mut upstream = TestUpstream::start(scene).await?;
-            let mut members = members::start(scene, &upstream, MEMBER_COUNT).await?;
+            // Each member's first pull would wait a quarter of a minute to see the registry stay
+            // down, and the churn would be as slow.
+            let at_once = |it: TestSettings| it.set("registry.assume_down", vec![NAME]);
+            let mut members = TestCluster::builder(scene, seeds(0))
+                .nodes((1..=MEMBER_COUNT).map(|number| format!("member-{number}")))
+                .upstream(&upstream)
+                .settings(|_, settings| at_once(settings))
+                .start_without_servers()
+                .await?;
             let held = [upstream.images.tiny.clone(), upstream.images.multi.clone()];
             for image in &held {
                 members::pull_everywhere(&members[..HOLDERS], image).await?;
@@ -146,7 +154,8 @@ mod timed {
                 departures += 1;
                 if departures % 3 == 0 {
                     let name = format!("late-{departures}");
-                    let late = members::join(scene, &upstream, &name, Some(&members[0])).await?;
+                    let settings = members::settings(scene, &upstream, &name, Some(&members[0]))?;
+                    let late = Darner::start(scene, &name, "mirror", &at_once(settings)).await?;
                     TestClient::new(&late, NAME)?.pull(&held[1]).await?;
                     members.insert(HOLDERS, late);
                     pulls += 1;
