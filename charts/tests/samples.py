@@ -182,6 +182,7 @@ REGISTRIES = [
     Sample(
         "upstreams",
         [
+            [{"name": "docker.io"}],
             [HARBOR, HARBOR | {"name": "harbor.example:443"}],
             [{"name": "*"} | HELPER],
             [{"name": "*.corp.example"} | LOGIN],
@@ -198,7 +199,6 @@ REGISTRIES = [
             [HARBOR | {"username": "robot"}],
             [{"name": "harbor.example"}],
         ],
-        [[{"name": "docker.io"}]],
         setting="upstream",
     ),
     of_upstream(
