@@ -36,7 +36,6 @@ pub mod membership;
 pub mod metrics;
 pub mod oidc;
 pub mod operations;
-#[cfg(any(test, feature = "testing"))]
 pub mod pending_mirrors;
 pub mod pulls;
 pub mod random;
@@ -45,6 +44,7 @@ pub mod rpc;
 mod sites;
 pub mod sort;
 pub mod swarms;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod time;
 pub mod users;
